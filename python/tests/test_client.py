@@ -125,9 +125,13 @@ def test_a_sweep_yields_its_best_task_and_its_files(cluster: Cluster, tmp_path: 
         sweep.remove_files("model", "")
     sweep.task(0).remove_files("model")
     assert [it["index"] for it in sweep.files()] == [1, 2]
+    sweep.task(2).remove_files()
+    assert [it["index"] for it in sweep.files()] == [1]
+    assert [it.parent.name for it in sweep.fetch("model", tmp_path / "rest").glob("*/model")] == ["1"]
     sweep.remove_files()
-    with pytest.raises(Refused, match="removed"):
-        sweep.task(1).files()
+    for job in (sweep, sweep.task(1)):
+        with pytest.raises(Refused, match="removed"):
+            job.files()
 
 
 def test_a_sweep_is_read_with_the_reruns_of_its_failed_tasks(cluster: Cluster, tmp_path: Path) -> None:

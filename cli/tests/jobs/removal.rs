@@ -140,6 +140,10 @@ fn a_piped_data_set_and_the_tasks_of_an_array_are_removed() {
     cluster.ares(&["rm", &format!("{array}_0-1")]).ok();
     cluster.until("two tasks have no files", |cluster| on_disks(cluster, "result") == 1);
     assert_eq!(listed(&cluster, &format!("{array}_2")), ["result"]);
+    assert_eq!(listed(&cluster, &array), ["2/result"]);
+    cluster.ares(&["fetch", &array, "result", "--to", &cluster.path("").display().to_string()]).ok();
+    fs::remove_file(cluster.path("2/result")).unwrap();
     cluster.ares(&["rm", &array]).ok();
+    cluster.ares(&["fetch", &array]).code(3);
     cluster.until("no task has files", |cluster| on_disks(cluster, "result") == 0);
 }

@@ -9,11 +9,11 @@ import os
 import tempfile
 import time
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path, PurePosixPath
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
 from . import _calls, _options
@@ -306,7 +306,8 @@ class Job:
         tasks = self._array_tasks()
         if tasks is None:
             return self._files(query)
-        return [{**file, "index": index} for index, task in tasks.items() for file in task._files(query)]
+        listings = _read_tasks(tasks, ".", lambda index: tasks[index]._files(query))
+        return [{**file, "index": index} for index, files in listings.items() for file in files]
 
     def _files(self, query: dict[str, Any]) -> list[dict[str, Any]]:
         return list(pages(self._transport, f"{self._path}/files", "files", query))
@@ -336,10 +337,13 @@ class Job:
             directory.mkdir(parents=True, exist_ok=True)
             tasks[index]._fetch_file(path, directory, rank, attempt, allow_stale)
 
-        with ThreadPoolExecutor(PARALLEL_TASKS) as pool:
-            for future in [pool.submit(fetch_task, index) for index in tasks]:
-                future.result()
+        _read_tasks(tasks, path, fetch_task)
         return Path(to)
+
+    def _has_removed(self, path: str) -> bool:
+        covering = {PurePosixPath(path), *PurePosixPath(path).parents}
+        removals = self.show().get("removals", ())
+        return any(PurePosixPath(removed) in covering for removal in removals for removed in removal["paths"])
 
     def _array_tasks(self) -> dict[int, Job] | None:
         """An array's tasks, or their reruns, by index. None for another job, and with replicas up to release 0.4.0."""
@@ -428,6 +432,21 @@ class Job:
         for suffix in [f"/{quote(path, safe='')}" for path in paths] or [""]:
             for warning in self._transport.json(Request("DELETE", f"{self._path}/files{suffix}"))["warnings"]:
                 warnings.warn(warning, stacklevel=2)
+
+
+_T = TypeVar("_T")
+
+
+def _read_tasks(tasks: dict[int, Job], path: str, read: Callable[[int], _T]) -> dict[int, _T]:
+    """Calls `read` with each index. Skips the tasks whose `path` has been removed, unless no other is left."""
+    with ThreadPoolExecutor(PARALLEL_TASKS) as pool:
+        futures = {index: pool.submit(read, index) for index in tasks}
+        kept = {
+            index: future
+            for index, future in futures.items()
+            if not (isinstance(future.exception(), Refused) and tasks[index]._has_removed(path))
+        }
+    return {index: future.result() for index, future in (kept or futures).items()}
 
 
 def _file_query(rank: int | None, attempt: int | None, allow_stale: bool) -> dict[str, Any]:

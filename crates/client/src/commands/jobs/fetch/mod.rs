@@ -55,8 +55,8 @@ pub struct Args {
 
 pub const AFTER_HELP: &str = "\
 If a job has no working directory, each attempt starts in a new one on its node.
-Files there are kept for 30 days after it ends (`ares agent --keep-output`), or
-less if the node runs low on disk space.
+The node keeps files there as long as the output: `ares show` gives the date. A
+low disk or `ares rm` deletes them sooner, and an input stays while it is in use.
 
 EXAMPLES:
   ares fetch 17 model.pt                # download model.pt to the current directory

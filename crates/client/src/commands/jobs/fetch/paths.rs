@@ -11,7 +11,7 @@ pub(super) struct Transfer {
     pub above: PathBuf,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Wanted {
     path: PathBuf,
     /// With the directory above its first wildcard.

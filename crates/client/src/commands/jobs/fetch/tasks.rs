@@ -6,9 +6,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use api_model::tasks::Task;
+use api_model::view::removed_paths;
 use futures::{StreamExt, stream};
 use proto::v1;
 use vocabulary::JobState;
+use vocabulary::removal::{is_everything, is_removed};
 
 use super::download::{self, Event};
 use super::{Copies, Fetch, listed, not_started, visible, working_directory};
@@ -26,9 +28,12 @@ struct Fetched {
     listing: Vec<Row>,
     copies: Vec<(PathBuf, u64)>,
     remarks: Vec<String>,
+    /// `ares rm` has removed all that is wanted.
+    is_removed: bool,
 }
 
-/// Every task is tried. The exit code is that of the failure with the highest one.
+/// Every task is tried. The exit code is that of the failure with the highest one. Removed files are a failure only if
+/// no task has others.
 pub(super) async fn run(fetch: &Fetch, array: &v1::Job, selected: &[v1::IndexRange]) -> Outcome {
     check_task_count(array, selected)?;
     let sweep = &read_sweep(&fetch.follower.client, array.clone()).await?;
@@ -51,12 +56,21 @@ pub(super) async fn run(fetch: &Fetch, array: &v1::Job, selected: &[v1::IndexRan
     drop(progress);
 
     let (mut listing, mut copies, mut remarks) = (Vec::new(), Copies::new(fetch.format), BTreeSet::new());
-    let mut failures = Failures::default();
+    let (mut failures, mut skipped) = (Failures::default(), Vec::new());
+    let has_others = done.values().any(|(_, fetched, _)| !fetched.is_removed);
     for (task, fetched, result) in done.into_values() {
+        if fetched.is_removed && has_others {
+            skipped.push(v1::IndexRange { first: task.index, last: task.index });
+            continue;
+        }
         listing.extend(fetched.listing);
         fetched.copies.iter().for_each(|(path, bytes)| copies.add(path, *bytes));
         remarks.extend(fetched.remarks);
         result.err().into_iter().for_each(|failure| failures.add(task, failure));
+    }
+    if !skipped.is_empty() {
+        join(&mut skipped);
+        remarks.insert(format!("Skipped {}_{}: removed with ares rm.", array.id, indexes(&skipped)));
     }
     if fetch.wanted.is_empty() {
         let hint = working_directory(array).filter(|_| listing.is_empty());
@@ -77,7 +91,14 @@ async fn fetch_task(
     fetched: &mut Fetched,
 ) -> Result<(), Failure> {
     let (client, directory) = (&fetch.follower.client, PathBuf::from(task.index.to_string()));
-    let (nodes, remarks) = fetch.nodes(&fetch.job(task.id).await?).await?;
+    let job = fetch.job(task.id).await?;
+    let removed = removed_paths(&job, job.attempts.last().map_or(0, |attempt| attempt.token));
+    let wanted: Vec<_> = fetch.wanted.iter().filter(|it| !is_removed(&removed, it.literal().path)).cloned().collect();
+    fetched.is_removed = is_everything(&removed) || wanted.is_empty() && !fetch.wanted.is_empty();
+    if fetched.is_removed {
+        return Err(Failure::new(NOT_FOUND, "the files were removed with ares rm"));
+    }
+    let (nodes, remarks) = fetch.nodes(&job).await?;
     fetched.remarks.extend(remarks.iter().map(|remark| format!("Task {}: {remark}", task.index)));
     if unreachable.borrow().contains(&nodes.first.node) {
         return Err(Failure::new(UNAVAILABLE, format!("node {} is not responding", nodes.first.node)));
@@ -93,7 +114,7 @@ async fn fetch_task(
             Event::Copied { path, bytes } => fetched.copies.push((path, bytes)),
             Event::Remark(remark) => fetched.remarks.push(remark),
         };
-        download::download(client, &nodes, &fetch.wanted, &fetch.to.join(directory), fetch.force, &mut report).await
+        download::download(client, &nodes, &wanted, &fetch.to.join(directory), fetch.force, &mut report).await
     };
     // In a gang, another node may be the one that failed.
     if nodes.others.is_empty() && result.as_ref().is_err_and(|failure| failure.code == UNAVAILABLE) {
