@@ -51,6 +51,25 @@ fn a_surplus_checkpoint_copy_counts_again_when_the_other_copies_are_lost() {
     assert_eq!(site.saved(), [(1, 1)]);
 }
 
+#[test]
+fn a_report_on_another_job_omits_surplus_copies() {
+    let mut site = with_surplus();
+    site.agents[0].core.request_sync_of(&[site.job.0 + 1]);
+    assert_eq!(site.agents[0].core.begin_sync().unwrap().copies, []);
+}
+
+#[test]
+fn a_partial_report_from_a_low_disk_evicts_a_surplus_copy_unless_it_is_needed_again() {
+    for (are_others_down, copies) in [(false, 0), (true, 1)] {
+        let mut site = with_surplus();
+        (1..3).for_each(|at| site.set_down(at, are_others_down));
+        site.agents[0].is_low_on_space = true;
+        site.agents[0].core.request_sync_of(&[site.job.0 + 1]);
+        while site.exchange(0) {}
+        assert_eq!(site.agents[0].disk.len(), copies);
+    }
+}
+
 /// An agent of 0.4.0 deletes what `assignments` omits.
 #[test]
 fn the_leaders_sync_reply_lists_surplus_checkpoint_copies_too() {

@@ -296,8 +296,9 @@ impl Core {
             return BTreeSet::new();
         };
         jobs.extend(self.requests.values().map(|request| request.shard.job_id));
-        // No notification tells a node that a surplus copy is needed again, or that a pull has got its turn.
-        jobs.extend(self.copies.values().filter(|it| it.standing != Standing::Listed).map(|it| it.shard.job_id));
+        // Surplus copies wait for the periodic full report, which finds out if one is needed again.
+        jobs.extend(self.copies.values().filter(|it| it.standing == Standing::Unreported).map(|it| it.shard.job_id));
+        // No notification tells a node that a pull has got its turn.
         for (key, assignment) in &self.assignments {
             let (assigned, stored) = (job_of(assignment), self.copies.get(key).map(|copy| copy.shard.job_id));
             // A resubmitted job may be assigned a copy that is stored under its original.
@@ -360,7 +361,7 @@ impl Core {
                 self.update_standing(shard, conditions.now_ms);
             }
         }
-        self.evict_surplus(conditions);
+        self.evict_surplus(conditions, is_partial);
         if !is_partial {
             self.expiry.update(&reply.finished_jobs, conditions);
         }
@@ -410,8 +411,9 @@ impl Core {
         }
     }
 
-    /// Runs only upon a reply, because the leader may adopt a surplus copy while a report is in flight.
-    fn evict_surplus(&mut self, conditions: Conditions) {
+    /// Deletes only upon the reply to a full report, because the leader may need a surplus copy again, and may adopt it
+    /// while a report is in flight.
+    fn evict_surplus(&mut self, conditions: Conditions, is_partial: bool) {
         let mut copies = Vec::new();
         for (&key, LocalCopy { shard, standing, .. }) in &self.copies {
             if let Standing::Surplus { since_ms } = *standing {
@@ -419,6 +421,9 @@ impl Core {
             }
         }
         for key in surplus::select_evictions(&copies, self.needed_bytes(), conditions) {
+            if is_partial {
+                return self.request_sync();
+            }
             self.delete(key);
         }
     }
