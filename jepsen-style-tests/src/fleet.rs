@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use gpu_agent::agent::cluster::session::{LogThrottle, RPC_TIMEOUTS, Session, SessionEvent, for_commit};
 use gpu_agent::agent::core::part::RankState;
-use gpu_agent::agent::core::{Action, AttemptListing, Core, Event, Launch};
+use gpu_agent::agent::core::{Action, AttemptListing, Core, Event, Launch, lease};
 use gpu_agent::clock::boot_ms;
 use gpu_agent::ipc::record::{Cause, Exit, Outcome, ResourceUsage};
 use proto::client::Jitter;
@@ -264,7 +264,7 @@ impl Agent {
     fn launch(&mut self, Launch { lease, body, deadline, open, .. }: Launch) {
         let token = lease.token;
         self.max_token = self.max_token.max(token);
-        let (grace_ms, ends_at_once) = (lease.kill_grace_ms.min(lease.ttl_ms / 4), body.argv == ["true"]);
+        let (grace_ms, ends_at_once) = (lease::grace_ms(&lease), body.argv == ["true"]);
         self.parts.insert(token, Part { ranks: lease.ranks, deadline, grace_ms, ends_at_once, has_started: false });
         let rank = if open { RankState::Started } else { RankState::Waiting };
         let _ = self.events.send(Event::Launched { token, port: PORT, ranks: vec![rank; lease.ranks as usize] });

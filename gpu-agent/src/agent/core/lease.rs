@@ -19,9 +19,15 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use planted::{Bug, planted};
+use proto::v1::DesiredLease;
 
 /// Number of heartbeats whose acknowledgement still counts; older ones extend nothing.
 const MAX_PENDING_HEARTBEATS: usize = 64;
+
+/// How long before the lease's deadline its processes are told to stop. It leaves most of the lease for renewals.
+pub fn grace_ms(lease: &DesiredLease) -> u64 {
+    lease.kill_grace_ms.min(lease.ttl_ms / 4)
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct HeldLease {

@@ -562,7 +562,7 @@ impl Core {
     fn learn(&mut self, lease: &v1::DesiredLease) {
         let Some(part) = self.parts.get_mut(&lease.token).filter(|part| part.ttl_ms < lease.ttl_ms) else { return };
         part.ttl_ms = lease.ttl_ms;
-        part.grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
+        part.grace_ms = lease::grace_ms(lease);
         if let Some(deadline) = self.lease_tracker.deadline(lease.token) {
             self.lease_tracker.adopt(lease.token, lease.ttl_ms, deadline);
             // The replicas may be about to stop.

@@ -201,7 +201,7 @@ impl Part {
             overrun_mib: 0,
             devices: lease.devices.clone(),
             ttl_ms: lease.ttl_ms,
-            grace_ms: lease.kill_grace_ms.min(lease.ttl_ms / 4),
+            grace_ms: super::lease::grace_ms(lease),
             limit_ms: Some(lease.limit_ms),
             notice: String::new(),
             ranks: vec![rank; lease.ranks as usize],

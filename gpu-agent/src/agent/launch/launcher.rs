@@ -29,6 +29,7 @@ use crate::agent::Error;
 use crate::agent::cluster::checkpoint_relay::CheckpointRelay;
 use crate::agent::cluster::identity::{Joined, Membership};
 use crate::agent::containers::lock_in;
+use crate::agent::core::lease;
 use crate::agent::core::part::ContainerRoot;
 use crate::agent::core::{Event, Launch};
 use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant, ServerRecord};
@@ -355,7 +356,7 @@ impl Launcher {
         let near: Vec<Option<usize>> = (0..lease.ranks).map(|local| self.nearest(lease, local)).collect();
         let cpus = self.cpus.take(token, &lease.cores_by_numa, &near);
 
-        let grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
+        let grace_ms = lease::grace_ms(lease);
         let mut kept =
             AttemptRecord::new(lease, grace_ms, launch.open, &self.setup.boot, self.setup.containment.clone());
         kept.port = port;

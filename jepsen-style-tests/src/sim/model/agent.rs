@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use gpu_agent::agent::core::inspection::Inspection;
 use gpu_agent::agent::core::part::{Part, RankState};
-use gpu_agent::agent::core::{Action, AttemptListing, Core, Event as CoreEvent, Launch};
+use gpu_agent::agent::core::{Action, AttemptListing, Core, Event as CoreEvent, Launch, lease};
 use gpu_agent::agent::data_dir::fence::{FenceEntry, FenceState};
 use gpu_agent::agent::health::facts;
 use gpu_agent::discovery::xid::judge::{Evidence, Judge};
@@ -490,7 +490,7 @@ impl World {
             if !launch.body.ready.is_empty() && lease.first_rank == 0 {
                 self.choose_server_port(agent, lease.token);
             }
-            let grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
+            let grace_ms = lease::grace_ms(&lease);
             let script = Script::parse(&launch.body.argv).map(|script| script.on_node(&lease));
             let Some(script) = script.filter(|script| !script.is_truncated) else {
                 self.truth(lease.token).is_broken = true;
