@@ -133,6 +133,33 @@ fn the_partition_script_isolates_the_leader_until_links_are_healed() {
     assert!(!String::from_utf8_lossy(&rules.stdout).contains("ares:"), "down makes links whole: {rules:?}");
 }
 
+#[test]
+fn an_agent_that_root_joins_runs_jobs_as_root_only_while_the_cluster_is_roots_alone() {
+    if !rustix::process::geteuid().is_root() {
+        return eprintln!("SKIPPED: the jobs of an agent that root joins, which needs root");
+    }
+    let scripts = Scripts { dir: tempfile::tempdir().expect("a directory") };
+    let refuses_jobs = |node: &str| {
+        let (is_listed, node) = scripts.ares(&format!("nodes {node} -o json"));
+        is_listed && node.contains("ROOT_JOBS")
+    };
+    let join = |node| scripts.run("join", &["--name", node, "--gpus", "sim:rtx4090x8", "--", "--containers", "off"]);
+    scripts.done("up", &["--replicas", "1", "--allow-accounts", "own"]);
+    assert!(join("m1").status.success());
+    assert_eq!(scripts.ares("run -- id -u"), (true, "0\n".to_owned()));
+
+    // The cluster is private to another account.
+    let give_to = |uid| std::os::unix::fs::chown(scripts.place().join("accounts"), Some(uid), None).expect("root may");
+    give_to(61_001);
+    join("m2");
+    scripts.until("the second agent refuses jobs", |_| refuses_jobs("m2"));
+    give_to(0);
+
+    assert!(!refuses_jobs("m1"));
+    scripts.run("up", &["--allow-accounts", "all"]);
+    scripts.until("the first agent refuses jobs", |_| refuses_jobs("m1"));
+}
+
 /// Its directory was renamed, and its last job ended while it was away: the cluster knows the machine by its old name until then.
 #[test]
 fn up_starts_all_agents_after_an_agent_directory_is_renamed() {
