@@ -153,16 +153,15 @@ async fn send(client: &Client, id: usize, request: &v1::SubmitJobRequest) -> Opt
 /// Keeps killing and restarting the leader until everything was sent. Returns the number of kills.
 async fn kill_leaders(cluster: &mut Cluster, load: &Senders, rng: &mut StdRng) -> Result<usize, Finding> {
     let mut kills = 0;
-    let mut above = 0;
     while !load.are_done() {
-        let (leader, term) = cluster.find_leader(above, WAIT_TIMEOUT).await?;
+        // Any term will do: a replica that has just won can still lose to another one in the same term.
+        let (leader, _) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
         tokio::time::sleep(Duration::from_millis(rng.random_range(500..BETWEEN_KILLS_MS))).await;
         if load.are_done() {
             break;
         }
         cluster.kill_replica(leader);
         kills += 1;
-        above = term;
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..500))).await;
         cluster.restart_replica(leader);
     }
