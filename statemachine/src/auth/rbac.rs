@@ -71,9 +71,11 @@ impl State {
         !self.people.is_empty() && self.role_of(name) >= role
     }
 
-    /// The owners of the tenant and of those above it.
+    /// The owners of the tenant and of those above it. From level 6 a removed tenant has none, since its list can no
+    /// longer be changed.
     pub fn owners_of(&self, tenant: TenantId) -> impl Iterator<Item = &str> {
-        self.tenant_chain(tenant).flat_map(|(_, tenant)| tenant.policy.owners.iter().map(String::as_str))
+        let present = self.tenant_chain(tenant).filter(|(_, tenant)| !tenant.removed || self.meta.level < 6);
+        present.flat_map(|(_, tenant)| tenant.policy.owners.iter().map(String::as_str))
     }
 
     /// The job's user, and the owners of its tenant and of those above it.

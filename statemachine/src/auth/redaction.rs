@@ -50,7 +50,7 @@ impl State {
         if job.is_some_and(|(_, user)| self.user_name(user) == reader.name) || self.oversees(reader, Some(tenant)) {
             return Some(ReadRight::Manager);
         }
-        let policy = &self.tenants.get(&tenant)?.policy;
+        let policy = &self.tenants.get(&tenant).filter(|tenant| !tenant.removed)?.policy;
         let first = policy.first_shared_job?;
         let is_listed = |name: &str| policy.members.iter().any(|member| member == name);
         let is_shared = job.is_none_or(|(id, user)| id >= first && is_listed(self.user_name(user)));

@@ -28,11 +28,12 @@ impl Model {
         for (&id, job) in state.jobs.iter() {
             let (job, whole) = (&job.value, job.value.element().map_or(id, |element| element.array));
             self.seen.insert(whole);
-            let Some(tenant) = state.tenants.get(&job.tenant).filter(|tenant| !tenant.removed) else { continue };
-            let expected = sharing.iter().find(|it| it.name == tenant.name).is_some_and(|settings| {
-                let lists = |name: &str| settings.members.iter().flatten().any(|member| member == name);
-                !self.private[&tenant.name].contains(&whole) && lists(TEAMMATE) && lists(state.user_name(job.user))
-            });
+            let Some(tenant) = state.tenants.get(&job.tenant) else { continue };
+            let expected =
+                sharing.iter().find(|it| it.name == tenant.name && !tenant.removed).is_some_and(|settings| {
+                    let lists = |name: &str| settings.members.iter().flatten().any(|member| member == name);
+                    !self.private[&tenant.name].contains(&whole) && lists(TEAMMATE) && lists(state.user_name(job.user))
+                });
             let view = |name, role| state.redacted(Some(Reader { name, role }), (id, job), state.body(id), None);
             let seen = view(TEAMMATE, Role::User);
             assert_eq!((!seen.is_partial, seen.is_shared), (expected, expected), "job {id}");

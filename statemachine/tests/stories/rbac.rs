@@ -288,6 +288,27 @@ fn a_site_file_keeps_the_shared_jobs_until_it_turns_sharing_off() {
 }
 
 #[test]
+fn a_removed_tenants_owners_and_teammates_lose_their_rights() {
+    let mut world = with_teams();
+    let shared = SetTenant { name: "robots".into(), members_read: Some(true), ..Default::default() };
+    let settings = [owned("vision", &["vera"]), owned("robots", &["olga"]), closed("robots", &["ada", "bob"])];
+    for command in settings.into_iter().chain([Command::SetTenant(Box::new(shared))]) {
+        assert_eq!(World::code(&world.run(command)), None);
+    }
+    let id = world.submit(job_of("robots"));
+    let readers = |world: &World| {
+        let job = &world.state.jobs.get(&id).unwrap().value;
+        let reads =
+            |name| !world.state.redacted(Some(Reader { name, role: Role::User }), (id, job), None, None).is_partial;
+        ["ada", "bob", "olga", "vera"].map(reads)
+    };
+    assert_eq!(World::code(&world.run(Command::Cancel { job: id })), None);
+    assert_eq!(readers(&world), [true; 4]);
+    assert_eq!(World::code(&world.run(Command::RemoveTenant { name: "robots".into() })), None);
+    assert_eq!(readers(&world), [true, false, false, true]);
+}
+
+#[test]
 fn unrelated_users_cannot_see_a_jobs_command_or_error_text() {
     let mut world = with_teams();
     assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
