@@ -71,6 +71,13 @@ fn an_operators_act_has_rank_and_a_reason() {
     a_filter_leaves_other_reasons_alone(&oscar, &bob);
     only_an_operator_pushes(&oscar, &alice);
 
+    // Without a token, the founder's client begins in plaintext.
+    let job = alice.submit(&[]);
+    let mut hold = cluster.command(&["hold", &job]);
+    hold.arg0("scontrol").env_remove("ARES_TOKEN").env_remove("ARES_CA");
+    run(hold).ok();
+    alice.ares(&["release", &job]).refused(4, &["ROLE_NEEDED"]);
+
     let job = alice.submit(&["--mail-type", "END"]);
     for verb in ["hold", "requeue", "cancel"] {
         let reason = format!("the {verb} was needed");

@@ -282,11 +282,9 @@ fn top(words: &[&str], global: &Global) -> Result<(), SlurmError> {
 
 /// Whether the cluster can keep users from releasing this caller's holds. Warns an operator if it is too old for that.
 async fn can_hold_as_operator(client: &Client) -> Result<bool, SlurmError> {
-    if !client.is_encrypted() {
-        return Ok(false);
-    }
     let Err(too_old) = (Motive { as_operator: true, ..Motive::default() }).check_level(client).await else {
-        return Ok(true);
+        // On a replica's host, the client learns only from a response that the cluster is secure.
+        return Ok(client.is_encrypted());
     };
     if too_old.code != client::exit::CONFLICT {
         return Err(too_old.into());
