@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use job_runtime::steps::SCRATCH_DIR;
 use proto::Message;
 use proto::v1::{FilePiece, LeftFile};
 use rustix::io::Errno;
@@ -102,7 +103,9 @@ fn send(
     let (mut first_failure, mut failures) = (None, 0);
     // The files of `srun` are no results, so they are sent only if the request names them.
     let names_reserved = requested.ancestors().any(is_reserved);
-    let is_hidden = |path: &Path| path == Path::new(INDEX_FILE) || !names_reserved && path.ancestors().any(is_reserved);
+    // The steps' scratch directory may hold the user's password for a registry. A request can reach it through `..`.
+    let is_internal = |path: &Path| path == Path::new(INDEX_FILE) || path.iter().any(|name| name == SCRATCH_DIR);
+    let is_hidden = |path: &Path| is_internal(path) || !names_reserved && path.ancestors().any(is_reserved);
     for (path, depth, entry) in
         below.walk(&requested).filter(|(path, ..)| !is_hidden(path) && !is_removed(removed, path))
     {
@@ -245,6 +248,15 @@ mod tests {
         }
         let (files, _) = listed(&WorkDir::results(File::open(work.path()).unwrap(), None));
         assert_eq!(files, ["out/.srun/own"]);
+
+        let below = WorkDir::results(File::open(work.path()).unwrap(), None);
+        for named in [".ares-steps", ".ares-steps/1/script", "out/../.ares-steps/1/script", "out/.."] {
+            let mut check = |piece: FilePiece| {
+                assert!(piece.file.is_none_or(|file| !file.path.ends_with(b"script")), "{named}");
+                Ok(())
+            };
+            send(&below, (named.into(), &[]), false, false, &mut check).unwrap();
+        }
     }
 
     #[test]
