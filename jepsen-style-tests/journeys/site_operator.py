@@ -359,6 +359,7 @@ def private_tmp(lab: Lab) -> None:
         equal(sorted(ann.run(f"ares exec {job} -- {listing}").split()), files, "the files that a step sees")
         for user in (ann, bob):
             equal(user.run(f"ares run --nodelist n1 -- {listing}"), "", "the files that another job sees")
+        equal(ann.run("ares run --nodelist n1 -- ls -A"), "", "the files in a new job's directory")
         ann.run(f"ares cancel {job}")
         copy = "touch a /tmp/b && cp -r . /tmp/copy && find /tmp/copy -name a -o -name b"
         equal(ann.run(f"ares run --nodelist n1 -- sh -c '{copy}'").strip(), "/tmp/copy/a", "a copy of the directory")

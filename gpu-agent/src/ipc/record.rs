@@ -114,9 +114,9 @@ pub struct Spec {
     /// The container that the rank runs in.
     #[serde(default)]
     pub inside: Option<ContainerSpec>,
-    /// The attempt has its own /tmp and /dev/shm.
+    /// The directory to mount at /tmp, if the attempt has its own /tmp and /dev/shm.
     #[serde(default)]
-    pub private_tmp: bool,
+    pub private_tmp: Option<PathBuf>,
     /// The rank has a terminal, to which callers come through the agent.
     #[serde(default)]
     pub terminal: bool,
@@ -696,7 +696,7 @@ mod tests {
                 mounts: vec![Mount::bind("/s", "/t", true)],
                 workdir: PathBuf::new(),
             }),
-            private_tmp: true,
+            private_tmp: Some("/var/lib/ares/attempts/7/private/tmp".into()),
             terminal: true,
             warning: Warning { signal: 12, before_ms: 9 },
             checkpoint_signal: 10,

@@ -1,10 +1,10 @@
 //! The directories of attempts: `attempts/TOKEN/` holds `part` (the attempt's record), `work/` (its working directory
-//! if the job names none), in a secure cluster `pass`, `script/` with a script that came with the job, and one directory
-//! for each rank, shared with its shim.
+//! if the job names none), in a secure cluster `pass`, `script/` with a script that came with the job, `private/tmp/`
+//! with `--private-tmp`, and one directory for each rank, shared with its shim.
 //! [`super::retention`] decides how long they stay; `attempts/removed` has a line for each one that was removed, and
 //! `attempts/cas` tells older jobs of the cluster's present CA. An attempt that left nothing becomes one packed file.
 //!
-//! Only the agent can change these directories, but for `work` and all below it: there a job may put links anywhere.
+//! Only the agent can change these directories, but for `work`, `private/tmp` and all below them: there a job may put links anywhere.
 //! No account but the job's can enter its attempt's directory.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +44,8 @@ const FINDING: &str = "finding";
 const PEER: &str = "peer";
 const PASS: &str = "pass";
 const SCRIPT: &str = "script";
+/// Holds the job's /tmp, so that code that looks into an attempt's directories finds none of the job's files.
+const PRIVATE: &str = "private";
 const GPU_HISTORY: &str = "gpu-history";
 const REMOVED: &str = "removed";
 const MAX_REMOVAL_LOG_BYTES: usize = 1 << 20;
@@ -217,6 +219,20 @@ impl Attempts {
             &serde_json::to_vec(&AttemptRecord { credentials, ..kept.clone() })?,
             Durability::Unsynced,
         )
+    }
+
+    /// The directory behind the attempt's /tmp. It is outside the work directory, which others may be allowed to fetch.
+    pub fn private_tmp(&self, token: u64) -> PathBuf {
+        self.dir(token).join(PRIVATE).join("tmp")
+    }
+
+    pub fn make_private_tmp(&self, token: u64, user: Option<&User>) -> io::Result<()> {
+        let tmp = self.private_tmp(token);
+        make_dir(&self.dir(token).join(PRIVATE), 0o700)?;
+        make_dir(&tmp, 0o700)?;
+        // Some programs check for the usual mode. The parent keeps other users out.
+        fs::set_permissions(&tmp, Permissions::from_mode(0o1777))?;
+        user.map_or(Ok(()), |user| chown(&tmp, Some(user.uid), Some(user.gid)))
     }
 
     /// Makes the file with the pass of the attempt's processes, which only their user can read.

@@ -223,6 +223,7 @@ impl DiskGc {
     /// Registers an ended attempt for removal. An attempt that was never started has no directory.
     fn learn(&mut self, token: u64) {
         self.work_usage.remove(&token);
+        self.discard_private_tmp(token);
         if let Some(delete) = self.attempts.step_scratch(token)
             && let Ok(owner) = self.attempts.owner(token)
         {
@@ -243,6 +244,17 @@ impl DiskGc {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(token, %error, "failed to inspect an ended attempt; keeping it"),
+        }
+    }
+
+    fn discard_private_tmp(&mut self, token: u64) {
+        let tmp = self.attempts.private_tmp(token);
+        if !tmp.exists() {
+            return;
+        }
+        match self.trash.discard(&tmp, self.attempts.owner(token).ok()) {
+            Ok(task) => self.deletions.extend(task.map(|task| (task, Usage::default()))),
+            Err(error) => tracing::warn!(token, %error, "failed to discard an attempt's /tmp"),
         }
     }
 

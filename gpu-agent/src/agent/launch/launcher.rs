@@ -370,6 +370,9 @@ impl Launcher {
         kept.cpus = cpus.iter().flatten().copied().collect();
         let under_way = self.files.begin("making an attempt's directory", &self.attempts.dir(token));
         self.attempts.make(token, &kept, user).map_err(Fault::node("attempt's directory"))?;
+        if self.setup.private_tmp {
+            self.attempts.make_private_tmp(token, user).map_err(Fault::node("attempt's /tmp"))?;
+        }
         if self.setup.step_containers
             && let Err(error) = step_images::create_cache(&self.attempts, user)
         {
@@ -543,7 +546,7 @@ impl Launcher {
             has_amd_gpus: !setup.rocr.is_empty(),
             needs_kfd: !setup.rocr.is_empty() && !lease.gpu_uuids.is_empty(),
             inside: launch.root.as_ref().map(|root| self.inside(token, root, body)),
-            private_tmp: setup.private_tmp,
+            private_tmp: setup.private_tmp.then(|| self.attempts.private_tmp(token)),
             terminal: attachments::has_terminal(body, rank),
             warning: Warning { signal: u8::try_from(signal).unwrap_or(0), before_ms },
             checkpoint_signal: u8::try_from(launch.lease.checkpoint_signal).unwrap_or(0),
