@@ -304,7 +304,7 @@ fn a_restart_warns_if_the_job_wrote_nothing_to_its_persist_directory() {
 
 #[test]
 fn the_persist_directory_of_a_finished_job_outlives_its_node() {
-    const SCRIPT: &str = "mkdir -p out; echo run >>out/model; echo runs $(cat out/model)";
+    const SCRIPT: &str = "mkdir -p out; echo run >>out/model; echo runs $(cat out/model) | tee report";
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     ["n1", "n2"].iter().for_each(|node| cluster.agent(node, &["--run-as", &account()]));
     cluster.until_ready(2);
@@ -320,6 +320,13 @@ fn the_persist_directory_of_a_finished_job_outlives_its_node() {
     assert_eq!(listed(&cluster, &["fetch", &job]), ["out/model"]);
     cluster.ares(&["fetch", &job, "out/model", "--to", cluster.path("").to_str().unwrap()]).ok();
     assert_eq!(fs::read(cluster.path("model")).unwrap(), b"run\n");
+    // What the job wrote outside `out` has no copy, so it is neither delivered nor known to be absent.
+    let to = format!("--to={}", cluster.path("all").display());
+    for (path, code) in [(".", 6), ("report", 6), ("**/model", 6), ("./out", 0), ("out/m*", 0), ("out/none", 3)] {
+        cluster.ares(&["fetch", &job, path, &to]).code(code);
+        assert!(cluster.path("all/out/model").exists());
+    }
+    cluster.ares(&["fetch", &job, ".", &to, "--allow-stale"]).ok();
     let reader = cluster.submit(&["--retries=0", "--input", &format!("{job}:out/model")], "grep -x run out/model");
     cluster.until_state(&reader, "SUCCEEDED");
     let again = cluster.json(&["resubmit", &job])["submitted"][0].to_string();

@@ -1,7 +1,7 @@
 //! The files that a job left in its attempt's own directory.
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use api_model::view::{is_stale_copy, persisted_copy};
@@ -48,6 +48,14 @@ pub async fn source_of_files(
     let token = shard.unwrap_or_default().token;
     let (permit, removed_paths) = (job.permit.clone(), api_model::view::removed_paths(job, token));
     Ok(Some((Source { job_id: job.id, token, node, address, permit, shard, removed_paths }, Some(remark))))
+}
+
+/// The only part of the job's directory that a copy has. `None` if that is all of it.
+pub fn copied_part(job: &v1::Job) -> Option<PathBuf> {
+    let body = job.spec.as_ref()?.body.as_ref().filter(|body| !matches!(body.persist.as_str(), "" | "."))?;
+    let start = body.upload.as_ref().map_or("", |upload| &upload.directory);
+    let path = Path::new(start).join(&body.persist);
+    Some(path.components().filter(|part| *part != Component::CurDir).collect())
 }
 
 fn remark_on_copy(node: &str, attempt: u32, saved_unix_ms: i64) -> String {

@@ -12,13 +12,13 @@ use api_model::gang_files::{first_ranks, path_of};
 use futures::{StreamExt, stream};
 use proto::v1;
 
-use crate::agents::files::source_of_files;
+use crate::agents::files::{copied_part, source_of_files};
 use crate::agents::source::{OutputSelector, Source, check_rank, readable};
 use crate::array::label;
 use crate::connect::calls::known;
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
-use crate::exit::{Failure, NOT_FOUND, Outcome};
+use crate::exit::{Failure, NOT_FOUND, Outcome, UNAVAILABLE};
 use crate::global::Global;
 use crate::output::humanize::moment;
 use crate::output::{self, Format, Row};
@@ -131,6 +131,21 @@ impl Fetch {
         let which = OutputSelector { rank, ..self.which };
         let source = source_of_files(&self.follower, job, which, self.allows_stale).await?;
         source.ok_or_else(|| not_started(&label(job), &job.state))
+    }
+
+    /// Fails a download that wanted more than a copy has: nobody knows what else the job left on its own node.
+    fn check_complete(&self, job: &v1::Job, nodes: &Nodes, downloaded: Result<(), Failure>) -> Result<(), Failure> {
+        let Some(part) = copied_part(job).filter(|_| nodes.has_copy()) else { return downloaded };
+        let is_final = match &downloaded {
+            Ok(()) => self.allows_stale,
+            Err(failure) => failure.code != NOT_FOUND,
+        };
+        if is_final || !self.wanted.iter().any(|wanted| wanted.may_be_outside(&part)) {
+            return downloaded;
+        }
+        let part = part.display();
+        Err(Failure::new(UNAVAILABLE, format!("the job's node is unreachable or removed, and only {part} has a copy"))
+            .advise(format!("bring the node back for other files, or fetch only {part}")))
     }
 
     fn print_listing(&self, rows: Vec<Row>) {

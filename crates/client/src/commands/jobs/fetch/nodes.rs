@@ -33,6 +33,11 @@ impl Nodes {
         Self { first, others: Vec::new() }
     }
 
+    /// Whether any node is replaced by a copy of its persistent directory.
+    pub fn has_copy(&self) -> bool {
+        self.others.iter().flatten().chain([&self.first]).any(|source| source.shard.is_some())
+    }
+
     pub async fn list(&self, client: &Client, path: &Path) -> Listing {
         if self.others.is_empty() {
             return download::list(client, &self.first, path).await;

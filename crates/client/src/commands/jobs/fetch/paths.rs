@@ -34,6 +34,11 @@ impl Wanted {
         self.pattern.as_ref().map(|(_, base)| base.as_path())
     }
 
+    /// Whether this may select files outside `directory`. Only the agent can resolve an absolute path.
+    pub fn may_be_outside(&self, directory: &Path) -> bool {
+        self.path.is_relative() && !self.path.starts_with(directory)
+    }
+
     /// `ckpt/model.pt` is copied to `model.pt`, and `out/ckpt` to the directory `ckpt`.
     pub fn literal(&self) -> Transfer {
         Transfer { path: self.path.clone(), above: self.path.parent().unwrap_or(Path::new("")).to_owned() }

@@ -30,6 +30,7 @@ pub(super) async fn run(fetch: &Fetch, job: &v1::Job) -> Outcome {
     };
     let client = &fetch.follower.client;
     let downloaded = download::download(client, &nodes, &fetch.wanted, &fetch.to, fetch.force, &mut report).await;
+    let downloaded = fetch.check_complete(job, &nodes, downloaded);
     copies.finish(downloaded.is_err());
     match downloaded {
         Err(failure @ Failure { code: NOT_FOUND, .. }) if failure.advice.is_empty() => {

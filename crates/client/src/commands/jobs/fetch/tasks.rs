@@ -118,9 +118,9 @@ async fn fetch_task(
     };
     // In a gang, another node may be the one that failed.
     if nodes.others.is_empty() && result.as_ref().is_err_and(|failure| failure.code == UNAVAILABLE) {
-        unreachable.borrow_mut().insert(nodes.first.node);
+        unreachable.borrow_mut().insert(nodes.first.node.clone());
     }
-    result
+    fetch.check_complete(&job, &nodes, result)
 }
 
 /// By exit code: the first failure with its task, and all tasks that failed in this way.
