@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, account, ares, skipped};
+use crate::harness::{Cluster, Running, account, ares, skipped};
 use crate::security::accounts::with;
 
 /// Starts an agent whose directory is a file system of this size. Returns false if that is not permitted.
@@ -206,4 +208,28 @@ fn an_input_that_does_not_fit_on_a_node_costs_no_retry() {
     assert_eq!(cluster.job(&reader).attempts[0].verdict, "LAUNCH_FAILED_BY_NODE");
     cluster.ares(&["node", "resume", "n1"]).ok();
     cluster.until_state(&reader, "SUCCEEDED");
+}
+
+/// A download that completes before the signal arrives is repeated.
+#[test]
+fn an_interrupted_fetch_leaves_no_partial_file() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    let job = cluster.submit(&[], "head -c 64000000 /dev/zero >model");
+    cluster.until_state(&job, "SUCCEEDED");
+    let to = cluster.path("to");
+    fs::create_dir(&to).unwrap();
+    let has_partial_file = || fs::read_dir(&to).unwrap().flatten().any(|entry| entry.file_name() != "model");
+    cluster.until("a download is interrupted", |cluster| {
+        let fetch = Running::start(cluster.command(&["fetch", &job, "model", "--to", to.to_str().unwrap()]));
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while fs::read_dir(&to).unwrap().next().is_none() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        fetch.signal(Signal::INT);
+        let code = fetch.ended().code;
+        assert!(!has_partial_file());
+        let was_complete = fs::remove_file(to.join("model")).is_ok();
+        !was_complete && code == 130
+    });
 }

@@ -7,6 +7,7 @@ mod single;
 mod tasks;
 
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use api_model::gang_files::{first_ranks, path_of};
 use futures::{StreamExt, stream};
@@ -22,6 +23,7 @@ use crate::exit::{Failure, NOT_FOUND, Outcome, UNAVAILABLE};
 use crate::global::Global;
 use crate::output::humanize::moment;
 use crate::output::{self, Format, Row};
+use crate::process::signals::Signals;
 use crate::selectors::JobSelector;
 use nodes::{MAX_CONCURRENT_NODES, Nodes};
 use paths::Wanted;
@@ -89,12 +91,20 @@ pub fn run(args: Args, global: Global) -> Outcome {
         reads_all_nodes: args.rank.is_none(),
         format: global.output,
     };
-    let outcome: Outcome = runtime()?.block_on(async {
+    let transfer = async {
         let (job_id, selected) = args.job.resolve_to_read(&fetch.follower.client).await?;
         let job = fetch.job(job_id).await?;
         match job.array {
             Some(_) => tasks::run(&fetch, &job, selected.as_deref().unwrap_or(api_model::tasks::ranges(&job))).await,
             None => single::run(&fetch, &job).await,
+        }
+    };
+    let outcome: Outcome = runtime()?.block_on(async {
+        // Dropping the transfer deletes its partial files, which the signal's default action would leave.
+        let mut signals = Signals::listen()?;
+        tokio::select! {
+            outcome = transfer => outcome,
+            code = signals.next() => Ok(ExitCode::from(code)),
         }
     });
     outcome.map_err(visible)
