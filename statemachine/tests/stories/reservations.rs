@@ -307,6 +307,21 @@ fn an_extended_reservation_keeps_other_jobs_out_until_its_new_end() {
 }
 
 #[test]
+fn a_count_prefers_nodes_that_are_neither_drained_nor_silent() {
+    for (level, expected) in [(5, [0, 1]), (6, [2, 3])] {
+        let mut world = World::new();
+        world.level = level;
+        let ids = [1, 2, 3, 4].map(|seed| world.register(new_node(&format!("n{seed}"), seed, 4)).0);
+        let out = Some(NodeOut { reason: "bad fan".into(), evict_in_ms: None });
+        world.run(Command::NodeAdmin { node: ids[0], out });
+        world.run_as("ares", None, Command::RecordReachability { unreachable: vec![ids[1]], reachable: vec![] });
+        let nodes = NodeSelection { count: 2, ..NodeSelection::default() };
+        create(&mut world, CreateReservation { nodes, ..reservation("paper", &[], 0) }).unwrap();
+        assert_eq!(Vec::from_iter(paper(&world).nodes), expected.map(|at| ids[at]), "at level {level}");
+    }
+}
+
+#[test]
 fn a_resized_reservation_keeps_its_nodes_and_requeues_jobs_on_new_ones() {
     let mut world = World::new();
     let [n1, n2, n3] = [1, 2, 3].map(|seed| world.register(new_node(&format!("n{seed}"), seed, 4)).0);

@@ -247,7 +247,7 @@ fn check_fields(state: &State, create: &CreateReservation) -> Result<(), Rejecti
 }
 
 /// Chooses among the nodes that the cluster has: a node that joins later is not in the reservation. For a
-/// count, the nodes that the window already has come first, and among them those that run its jobs.
+/// count, usable nodes come first, then those that the window already has, and among them those that run its jobs.
 fn choose(state: &State, nodes: &NodeSelection, window: &Reservation) -> Result<BTreeSet<NodeId>, Rejection> {
     if !nodes.names.is_empty() {
         let of_name = |name: &String| {
@@ -276,7 +276,11 @@ fn choose(state: &State, nodes: &NodeSelection, window: &Reservation) -> Result<
         let is_in_use = |id: &NodeId| specs_on(state, *id).any(|spec| spec.reservation() == window.name);
         matching.sort_by_cached_key(|id| {
             let is_own = window.nodes.contains(id);
-            (clashes(id), !is_own, !(is_own && is_in_use(id)), leases_in_the_way(state, *id, window), *id)
+            let runs_own_jobs = is_own && is_in_use(id);
+            let node = state.nodes.get(id).map(|node| &node.value);
+            let is_down = node.is_some_and(|node| node.current_outage().is_some() || node.admin != NodeAdmin::Ready);
+            let is_unusable = state.meta.level >= 6 && is_down && !runs_own_jobs;
+            (clashes(id), is_unusable, !is_own, !runs_own_jobs, leases_in_the_way(state, *id, window), *id)
         });
         matching.truncate(wanted);
     }
