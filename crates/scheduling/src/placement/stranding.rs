@@ -47,8 +47,15 @@ impl Cycle<'_> {
         if parts.iter().any(|part| !part.gpu_order.is_empty()) || !parts.iter().any(strands) {
             return false;
         }
-        // A waiting array has a planned start all the time, which would exempt every task.
-        let continues_array = is_running_array(job) || self.array_starts(task.job).placed > 0;
+        // A waiting array has a planned start all the time, which would exempt every task. Only tasks that take most of
+        // a node need it: the node was drained for them, and would be drained again.
+        let takes_most_of_node = |part: &PlacementPart| {
+            let Some((node, _)) = self.nodes.node(part.node) else { return false };
+            let total = NodeCapacity::from_node(node);
+            cores_of(&part.cores_by_numa) > total.cores / 2 || part.mem_mib > total.mem_mib / 2
+        };
+        let continues_array =
+            self.array_starts(task.job).placed > 0 || is_running_array(job) && !parts.iter().any(takes_most_of_node);
         let keeps_start = self.carryover.planned.contains(&task.job) && !continues_array;
         let is_urgent = state.preempts_by_class(job) || is_aged(state, task);
         state.meta.settings.planning.order == OrderBy::Fair && !keeps_start && !is_urgent

@@ -51,7 +51,8 @@ impl Limits {
         Self { in_brief: true, ..Self::default() }
     }
 
-    /// Limits for a cycle that stops after `passed` blocked tasks. Up to there it plans exactly like a full cycle.
+    /// Limits for a cycle that stops after `passed` blocked tasks. Up to there it plans exactly like a full cycle,
+    /// except that CPU-only jobs cannot yield to GPU jobs behind that point.
     pub fn for_queue_front(&self, passed: usize) -> Self {
         Self { passed, after: None, carryover: self.carryover.clone(), ..*self }
     }

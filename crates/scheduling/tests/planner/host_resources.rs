@@ -133,24 +133,28 @@ fn cpu_only_jobs_leave_half_of_a_node_to_gpu_jobs_behind_them_that_can_start() {
 }
 
 #[test]
-fn a_cpu_only_job_keeps_its_planned_start_before_gpu_jobs_unless_it_continues_an_array() {
-    for is_array in [false, true] {
+fn a_cpu_only_job_keeps_its_planned_start_before_gpu_jobs_unless_it_continues_an_array_of_small_tasks() {
+    for (is_array, cores, keeps_start) in [(false, 96, true), (false, 48, true), (true, 96, true), (true, 48, false)] {
+        // The job is planned for the cores of `first`, and would leave none for its GPUs.
         let mut site = site(2);
-        let first = run_on(&mut site, "n1", gpus(8));
-        let whole_node = match is_array {
-            true => site.submit_array_nice(cpu_job(96, GIB), 2, HOUR_MS, -1),
-            false => {
-                run_on(&mut site, "n2", cpu_job(96, GIB));
-                site.submit_limited("default", cpu_job(96, GIB), 1, &[], HOUR_MS)
-            }
+        let with_gpus = Shape { cores_per_rank: cores, mem_mib_per_rank: GIB, ..gpus(8) };
+        let first = run_on(&mut site, "n1", with_gpus.clone());
+        if cores < 96 {
+            run_on(&mut site, "n1", cpu_job(96 - cores, GIB));
+        }
+        let without_gpus = if is_array {
+            site.submit_array_nice(cpu_job(cores, GIB), (96 / cores + 1).into(), HOUR_MS, -1)
+        } else {
+            run_on(&mut site, "n2", cpu_job(96, GIB));
+            site.submit_limited("default", cpu_job(cores, GIB), 1, &[], HOUR_MS)
         };
         site.start();
-        let gpu_job = site.submit_limited("default", gpus(8), 0, &[], HOUR_MS);
+        let gpu_job = site.submit_limited("default", with_gpus, 0, &[], HOUR_MS);
         let limits = Limits { carryover: site.plan().carryover(&site.state), ..Limits::default() };
         site.finish(first);
         let next = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
-        let started: Vec<JobId> = next.places.iter().map(|place| place.task.job).collect();
-        assert_eq!(started, [if is_array { gpu_job } else { whole_node }]);
+        let started: Vec<JobId> = next.places.iter().map(|place| site.state.body_id(place.task.job)).collect();
+        assert_eq!(started, [if keeps_start { without_gpus } else { gpu_job }], "{is_array} {cores}");
     }
 }
 
