@@ -396,10 +396,11 @@ impl Attempts {
         names
     }
 
-    /// What the attempt takes of the disk, without the content of its work directory.
+    /// What the attempt takes of the disk, without the content of its work directory and its `/tmp`.
     pub(super) fn usage(&self, token: u64) -> dir_tree::Usage {
         let entries = fs::read_dir(self.dir(token)).into_iter().flatten().flatten();
-        let own: Vec<PathBuf> = entries.filter(|entry| entry.file_name() != WORK).map(|entry| entry.path()).collect();
+        let is_the_jobs = |path: &Path| path.ends_with(WORK) || path.ends_with(PRIVATE);
+        let own: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(|path| !is_the_jobs(path)).collect();
         dir_tree::usage(&own) + dir_tree::usage_to_depth(&[self.dir(token), self.work(token), self.packed(token)], 0)
     }
 

@@ -519,12 +519,20 @@ impl DiskGc {
 
 /// A directory that cannot be measured counts as empty.
 fn start_measuring(attempts: &Attempts, token: u64, runtime: &Handle) -> Arc<OnceLock<Usage>> {
-    let Some(Ok(owner)) = attempts.has_files(token).unwrap_or(false).then(|| attempts.owner(token)) else {
+    let work = attempts.has_files(token).unwrap_or(false).then(|| attempts.work(token));
+    let dirs: Vec<_> = work.into_iter().chain(Some(attempts.private_tmp(token)).filter(|tmp| tmp.exists())).collect();
+    let Some(Ok(owner)) = (!dirs.is_empty()).then(|| attempts.owner(token)) else {
         return Arc::new(Usage::default().into());
     };
     let usage = Arc::new(OnceLock::new());
-    let (result, workers, measure) = (usage.clone(), attempts.workers().clone(), Measure(attempts.work(token)));
-    runtime.spawn(async move { result.set(workers.run(&owner, measure).await.unwrap_or_default()) });
+    let (result, workers) = (usage.clone(), attempts.workers().clone());
+    runtime.spawn(async move {
+        let mut total = Usage::default();
+        for dir in dirs {
+            total = total + workers.run(&owner, Measure(dir)).await.unwrap_or_default();
+        }
+        result.set(total)
+    });
     usage
 }
 
