@@ -76,7 +76,8 @@ impl StateImage {
     }
 
     /// The command and environment of a job in history. An array has the body of its tasks; it leaves memory, and
-    /// history, no earlier than they do.
+    /// history, no earlier than they do. The exception is an expired task in an hour that is kept for another job's
+    /// input: its body is empty.
     pub fn body_of(&self, state: &State, row: &HistoryRow) -> Result<Body, StorageError> {
         let Some(array) = row.body_in() else { return Ok(row.body.clone()) };
         if let Some(body) = state.bodies.get(&array) {
