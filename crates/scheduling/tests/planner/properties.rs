@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::site::{NodeModel, Site, cpu_only, hgx, mock_v100, on_nodes, pairs, with_device};
 use proptest::prelude::*;
 use scheduling::Reason;
-use scheduling::plan::{Cache, Limits, plan};
+use scheduling::plan::{Cache, Limits, Plan, plan};
 use statemachine::nodes::fit;
 use statemachine::record::Devices;
 use statemachine::spec::Shape;
@@ -148,6 +148,11 @@ fn excluded_node(site: &Site, job: JobId) -> Option<NodeId> {
     site.state.exclusions(job, &site.state.jobs.get(&job).unwrap().value).of_retry
 }
 
+/// Whether a CPU-only job has let GPU jobs go first. The next cycle decides about it.
+fn has_yielding_job(site: &Site, plan: &Plan) -> bool {
+    plan.reasons.iter().any(|(task, reason)| **reason == Reason::Soon && shape_of(site, task.job).gpus() == 0)
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
@@ -177,6 +182,7 @@ proptest! {
         let cycle = |limits: &Limits| plan(&site.state, &mut Cache::default(), limits, &site.silent_nodes);
         let limits = Limits { carryover: cycle(&Limits::for_leader()).carryover(&site.state), ..Limits::for_leader() };
         let (whole, front) = (cycle(&limits), cycle(&limits.for_queue_front(passed)));
+        prop_assume!(!has_yielding_job(&site, &whole) && !has_yielding_job(&site, &front));
         prop_assert!(whole.places.starts_with(&front.places) && whole.preempts.starts_with(&front.preempts));
         prop_assert!(front.unfinished || front.places == whole.places);
         prop_assert_eq!(front.reasons.len(), whole.reasons.len().min(passed));
@@ -242,7 +248,12 @@ proptest! {
     #[test]
     fn every_pending_task_is_blocked_and_has_a_reason(site in sites()) {
         let mut site = site;
-        let plan = site.plan();
+        let mut plan = site.plan();
+        while has_yielding_job(&site, &plan) {
+            prop_assert!(plan.places.iter().any(|place| shape_of(&site, place.task.job).gpus() > 0));
+            site.grant(&plan);
+            plan = site.plan();
+        }
         prop_assert_eq!(plan.places.len() + plan.reasons.len(), site.state.index.queue.len());
         for (_, reason) in &plan.reasons {
             prop_assert_ne!(&**reason, &Reason::Soon);
