@@ -7,6 +7,7 @@ import torch.distributed as dist
 dist.init_process_group("gloo")
 total = torch.tensor([dist.get_rank() + 1])
 dist.all_reduce(total)
-print(f"rank {dist.get_rank()} of {dist.get_world_size()}, {os.environ['LOCAL_RANK']} here: {total.item()}", flush=True)
+line = f"rank {dist.get_rank()} of {dist.get_world_size()}, {os.environ['LOCAL_RANK']} here: {total.item()}\n"
+print(line, end="", flush=True)
 dist.barrier()
 dist.destroy_process_group()

@@ -21,4 +21,4 @@ trainer = lightning.Trainer(
     accelerator="cpu", devices=2, num_nodes=int(os.environ["ARES_NODES"]), strategy="ddp", max_steps=2,
     logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False)
 trainer.fit(Module(), torch.utils.data.DataLoader(torch.randn(16, 4), batch_size=2))
-print(f"rank {trainer.global_rank} of {trainer.world_size}", flush=True)
+print(f"rank {trainer.global_rank} of {trainer.world_size}\n", end="", flush=True)

@@ -13,4 +13,4 @@ class Worker:
 ray.init("local", num_cpus=2, num_gpus=2, include_dashboard=False)
 workers = [Worker.remote() for _ in range(2)]
 for rank, seen in enumerate(sorted(ray.get([worker.sees.remote() for worker in workers]), reverse=True)):
-    print(f"rank {rank} sees {seen}", flush=True)
+    print(f"rank {rank} sees {seen}\n", end="", flush=True)
