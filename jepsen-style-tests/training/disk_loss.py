@@ -60,8 +60,9 @@ FRAMEWORKS = (
 
 def submit(bed: Testbed, framework: Framework, options: list[str], *script: str) -> str:
     # DeepSpeed compiles an extension with the environment's ninja. That takes minutes, so the environment keeps it.
+    # A virtual environment may have inherited both from its base.
     build = (
-        f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}",
+        f"PATH={Path(sys.executable).parent}:{sys.base_prefix}/bin:{os.environ['PATH']}",
         f"TORCH_EXTENSIONS_DIR={sys.prefix}/torch-extensions",
     )
     options = [f"--upload={framework.script.parent}", *(f"--env={it}" for it in (*VARIABLES, *build)), *options]
