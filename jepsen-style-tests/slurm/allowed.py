@@ -61,6 +61,7 @@ RULES = [
     # Messages.
     Rule(r"\+\[ares: ", "says where to find the reason for a stop"),
     Rule(r"\+sbatch: warning: a step of this script", "Ares checks literal srun options at submission"),
+    Rule(r"\+ares: warning: --tmp is ignored", "Ares does not schedule disk space", "--tmp="),
     Rule(r".(salloc|srun): (Pending job|job ID (queued|has been allocated))", "depends on how soon the job starts"),
     Rule(r"-salloc: Job allocation ID has been revoked", "after a normal exit, Slurm prints it only sometimes"),
     Rule(
