@@ -59,6 +59,35 @@ fn a_failed_save_after_exit_resumes_from_the_previous_checkpoint() {
 }
 
 #[test]
+fn after_a_restore_the_exit_of_an_earlier_attempt_does_not_displace_a_later_save() {
+    for order in [[0, 1, 2], [1, 0, 2], [2, 1, 0]] {
+        let mut site = persisting(3);
+        site.world.report(node(0), site.token, PartReport::Started { port: 1 }).unwrap();
+        let (backup, first_token) = (site.world.state.clone(), site.token);
+        site.preempt();
+        site.sync_all();
+        site.start(&[1]).unwrap();
+        site.save();
+        site.settle();
+
+        site.world.state = backup;
+        site.run(Command::Restore { generation: 1, within_ms: 0 });
+        for at in order {
+            let number = at as u8 + 1;
+            let registration = world::new_node(&format!("n{number}"), number, 1);
+            let dead = if at == 0 { vec![first_token] } else { Vec::new() };
+            site.world.register(RegisterNode { version: "0.5.0".into(), dead, ..registration });
+            site.restart(at);
+            site.settle_on(&[at]);
+            assert!(site.set().versions.is_sorted_by_key(|version| version.id), "{order:?}");
+        }
+        site.sync_all();
+        assert!(site.world.state.leases.is_empty());
+        assert_eq!(site.set().durable().map(|version| version.id.token), Some(site.token), "{order:?}");
+    }
+}
+
+#[test]
 fn a_checkpoint_on_shared_storage_does_not_discard_the_directory() {
     let mut site = persisting(2);
     site.save();

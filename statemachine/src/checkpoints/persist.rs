@@ -42,7 +42,9 @@ impl State {
         let set = self.checkpoints.get(&job).cloned().or_else(|| self.empty_checkpoint_set(job));
         let Some(mut set) = set.and_then(|set| self.reconciled_checkpoints(job, set)) else { return };
         let ((path, step), id) = (set.recorded(), VersionId::after_exit(token));
-        if id <= set.watermark || set.get(id).is_some() {
+        // After a restore, nodes may have reported the saves of a later attempt before this lease closes.
+        let is_superseded = self.meta.level >= 6 && set.versions.last().is_some_and(|last| last.id > id);
+        if id <= set.watermark || set.get(id).is_some() || is_superseded {
             return;
         }
         set.watermark = id;
