@@ -90,6 +90,8 @@ pub struct Submission {
     user: &'static str,
     pub command: SubmitJob,
     pub job: Option<JobId>,
+    /// The revision in the first response that named the job.
+    accepted_revision: u64,
     pub submit_sent: bool,
     /// The user does not resubmit after a call without a response.
     pub gives_up: bool,
@@ -273,6 +275,7 @@ impl World {
             user,
             command,
             job: None,
+            accepted_revision: 0,
             submit_sent: false,
             gives_up: !endless && rng.chance(200),
             cancel_request: None,
@@ -486,8 +489,8 @@ impl World {
                     self.wish_after(1_000_000, wish);
                 }
             }
-            (UserAction::Submit(n) | UserAction::Again(n), Some(RpcResponse::Outcome(outcome, _))) => {
-                self.submitted(n, outcome)
+            (UserAction::Submit(n) | UserAction::Again(n), Some(RpcResponse::Outcome(outcome, revision))) => {
+                self.submitted(n, outcome, floor, revision)
             }
             (UserAction::OtherBody(n), Some(RpcResponse::Outcome(outcome, _))) => {
                 let accepted = !matches!(outcome, Outcome::Rejected(_));
@@ -527,11 +530,13 @@ impl World {
         }
     }
 
-    fn submitted(&mut self, n: usize, outcome: Outcome) {
+    fn submitted(&mut self, n: usize, outcome: Outcome, floor: u64, revision: u64) {
         match outcome {
             Outcome::Done(Reply::Stored(StoredReply::Job(job))) | Outcome::Replayed(StoredReply::Job(job)) => {
                 let known = self.users.jobs[n].job.replace(job);
-                if known.is_some_and(|known| known != job) {
+                if known.is_none() {
+                    self.users.jobs[n].accepted_revision = revision;
+                } else if known != Some(job) {
                     self.violate("request_once", format!("request {n} was job {known:?}, and now job {job}"));
                 }
             }
@@ -556,7 +561,7 @@ impl World {
             {
                 self.users.jobs[n].gives_up = true;
             }
-            Outcome::Rejected(no) if self.is_expected_refusal(n, no.code) => {
+            Outcome::Rejected(no) if self.is_expected_refusal(n, no.code, floor) => {
                 self.sometimes.hit_code("a submission was refused", no.code.name());
                 self.users.jobs[n].gives_up = true;
             }
@@ -571,8 +576,8 @@ impl World {
         }
     }
 
-    /// Whether a policy or a restore explains it.
-    fn is_expected_refusal(&self, n: usize, code: Code) -> bool {
+    /// Whether a policy or a restore explains it. `floor` is the revision that was acknowledged when the call began.
+    fn is_expected_refusal(&self, n: usize, code: Code, floor: u64) -> bool {
         let has = |feature| self.setup.has(feature);
         let is_explained = match code {
             Code::InvalidSpec => [Feature::MaxTimeLimits, Feature::PolicyChanges, Feature::Sweeps, Feature::Calendar]
@@ -586,7 +591,9 @@ impl World {
             Code::DependencyUnknown | Code::RequestMismatch => self.restores > 0,
             _ => false,
         };
-        is_explained && self.users.jobs[n].job.is_none()
+        // Of two concurrent calls, the later one may be accepted, and its response may overtake the refusal.
+        let submission = &self.users.jobs[n];
+        is_explained && (submission.job.is_none() || floor < submission.accepted_revision)
     }
 
     fn session_opened(&mut self, n: usize, answer: Option<RpcResponse>) {
