@@ -626,6 +626,8 @@ impl World {
         self.users.acknowledged = 0;
         for submission in &mut self.users.jobs {
             submission.gives_up |= submission.job.take_if(|job| !self.audit.log.jobs.contains_key(job)).is_some();
+            // Every call to the restored cluster is sent after the acceptance, whatever its revision.
+            submission.accepted_revision = 0;
         }
     }
 }
