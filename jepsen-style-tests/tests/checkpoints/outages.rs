@@ -8,20 +8,8 @@ use statemachine::record::FenceStatus;
 use statemachine::{Command, TaskKey};
 
 use super::model::{SILENCE_TIMEOUT_MS, Site, node};
-use super::persist::{AFTER_EXIT, persisting_gang};
+use super::persist::{AFTER_EXIT, running};
 use super::with_durable;
-
-fn running(nodes: u8, gang: &[usize]) -> Site {
-    let mut site = persisting_gang(nodes, gang);
-    // A gang has run only once it has passed its barrier.
-    for at in gang.iter().filter(|_| gang.len() > 1) {
-        site.world.report(node(*at), site.token, PartReport::Prepared { port: 1 }).unwrap();
-    }
-    for at in gang {
-        site.world.report(node(*at), site.token, PartReport::Started { port: 1 }).unwrap();
-    }
-    site
-}
 
 /// A job with `--persist` on three nodes, whose first save has two copies.
 fn after_first_save(gang: &[usize]) -> Site {

@@ -23,6 +23,18 @@ pub fn persisting_gang(nodes: u8, gang: &[usize]) -> Site {
     })
 }
 
+pub fn running(nodes: u8, gang: &[usize]) -> Site {
+    let mut site = persisting_gang(nodes, gang);
+    // A gang has run only once it has passed its barrier.
+    for at in gang.iter().filter(|_| gang.len() > 1) {
+        site.world.report(node(*at), site.token, PartReport::Prepared { port: 1 }).unwrap();
+    }
+    for at in gang {
+        site.world.report(node(*at), site.token, PartReport::Started { port: 1 }).unwrap();
+    }
+    site
+}
+
 fn finish(site: &mut Site) {
     site.run(Command::Cancel { job: site.job });
     site.world.report(node(0), site.token, PartReport::Released).unwrap();
@@ -60,31 +72,40 @@ fn a_failed_save_after_exit_resumes_from_the_previous_checkpoint() {
 
 #[test]
 fn after_a_restore_the_exit_of_an_earlier_attempt_does_not_displace_a_later_save() {
-    for order in [[0, 1, 2], [1, 0, 2], [2, 1, 0]] {
-        let mut site = persisting(3);
-        site.world.report(node(0), site.token, PartReport::Started { port: 1 }).unwrap();
-        let (backup, first_token) = (site.world.state.clone(), site.token);
-        site.preempt();
-        site.sync_all();
-        site.start(&[1]).unwrap();
-        site.save();
-        site.settle();
+    // A gang's later save is known only in part until its last node has returned.
+    let attempts: [(&[usize], &[usize]); 3] = [(&[0], &[1]), (&[0, 1], &[2, 3]), (&[0, 1], &[1, 2])];
+    for (first_gang, second_gang) in attempts {
+        for order in orders_of_four() {
+            let case = format!("{first_gang:?}, then {second_gang:?}, return in the order {order:?}");
+            let mut site = running(4, first_gang);
+            let (backup, first_token) = (site.world.state.clone(), site.token);
+            site.preempt();
+            site.sync_all();
+            site.start(second_gang).unwrap();
+            site.save();
+            site.settle();
 
-        site.world.state = backup;
-        site.run(Command::Restore { generation: 1, within_ms: 0 });
-        for at in order {
-            let number = at as u8 + 1;
-            let registration = world::new_node(&format!("n{number}"), number, 1);
-            let dead = if at == 0 { vec![first_token] } else { Vec::new() };
-            site.world.register(RegisterNode { version: "0.5.0".into(), dead, ..registration });
-            site.restart(at);
-            site.settle_on(&[at]);
-            assert!(site.set().versions.is_sorted_by_key(|version| version.id), "{order:?}");
+            site.world.state = backup;
+            site.run(Command::Restore { generation: 1, within_ms: 0 });
+            for at in order {
+                let number = at as u8 + 1;
+                let registration = world::new_node(&format!("n{number}"), number, 1);
+                let dead = if first_gang.contains(&at) { vec![first_token] } else { Vec::new() };
+                site.world.register(RegisterNode { version: "0.5.0".into(), dead, ..registration });
+                site.restart(at);
+                site.settle_on(&[at]);
+                assert!(site.set().versions.is_sorted_by_key(|version| version.id), "{case}");
+            }
+            site.sync_all();
+            assert!(site.world.state.leases.is_empty(), "{case}");
+            assert_eq!(site.set().durable().map(|version| version.id.token), Some(site.token), "{case}");
         }
-        site.sync_all();
-        assert!(site.world.state.leases.is_empty());
-        assert_eq!(site.set().durable().map(|version| version.id.token), Some(site.token), "{order:?}");
     }
+}
+
+fn orders_of_four() -> impl Iterator<Item = [usize; 4]> {
+    let sequences = (0..256).map(|digits| [digits % 4, digits / 4 % 4, digits / 16 % 4, digits / 64]);
+    sequences.filter(|sequence| (0..4).all(|at| sequence.contains(&at)))
 }
 
 #[test]
