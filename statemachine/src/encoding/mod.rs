@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 /// The feature level of this binary; it does not know commands of a higher one. Each release that stores or answers
 /// anything new raises it by one.
-pub const LEVEL: u16 = 6;
+pub const LEVEL: u16 = 7;
 
 /// bincode 2 `standard()` (little-endian, variable-length integers), the only codec so far.
 pub const CODEC: u8 = 1;

@@ -436,7 +436,7 @@ fn stored_value_and_key_encodings_match_the_golden_file() {
 /// A released replica would accept an addition to its level and then fail to decode it. Additions need a higher level.
 #[test]
 fn released_feature_levels_are_frozen() {
-    for (level, field_count, command_count) in [(2, 102, 49), (3, 142, 57), (4, 180, 67), (5, 205, 71)] {
+    for (level, field_count, command_count) in [(2, 102, 49), (3, 142, 57), (4, 180, 67), (5, 205, 71), (6, 226, 74)] {
         let fields = crate::encoding::extension::FIELDS.iter().filter(|field| field.level <= level);
         assert_eq!(fields.count(), field_count, "fields up to level {level}");
         let released = commands().into_iter().filter(|command| command.level() <= level);
