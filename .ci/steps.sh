@@ -326,7 +326,7 @@ check_aarch64() {
 
 # Debian 12's valgrind lacks pidfd_open, which the agent needs.
 count_instructions() {
-  local last_release=bdb5e078
+  local last_release=7299f56c
   PATH=$TARGET/valgrind/bin:$PATH
   if [[ $ARES_BIN != */release/ares ]]; then
     echo "SKIPPED: the instruction counts, which need --release"
