@@ -17,6 +17,7 @@ use crate::exit::Failure;
 use crate::input::stdin::is_waiting;
 use crate::output::humanize::signal_number;
 use crate::settings::{self, Start};
+use crate::submit::slurm_traits::SlurmTraits;
 use crate::values::{
     duration_ms, lease_ms, node_names, optional_ms, rate_mbps, size_mib, stall_timeout_ms, unix_ms, with_unit_ms,
 };
@@ -40,6 +41,9 @@ pub struct JobArgs {
     pub is_dry_run: bool,
     #[arg(skip)]
     pub context: FileContext,
+    /// Set if the options are a translation of Slurm's.
+    #[arg(skip)]
+    pub slurm: Option<SlurmTraits>,
     /// Variables from the project and from `--env-file`.
     #[arg(skip)]
     file_env: HashMap<String, String>,
@@ -217,7 +221,11 @@ impl JobArgs {
         self.check_numbers()?;
         let mut request = self.resolve(start)?;
         request.retries.get_or_insert(retries);
-        Ok(request.into_spec())
+        let mut spec = request.into_spec();
+        if let Some(slurm) = self.slurm {
+            slurm.apply(&mut spec, &texts(&self.request.env));
+        }
+        Ok(spec)
     }
 
     /// Parses each [`Input`] and adds what comes from the user's machine. Other fields pass through unchanged.
@@ -268,6 +276,9 @@ impl JobArgs {
     fn start(&self, start: Option<Start>) -> Result<Option<Start>, Failure> {
         if self.upload_dir().is_some() || !self.request.input.is_empty() {
             return Ok(Some(Start::Fresh));
+        }
+        if self.slurm.is_some() {
+            return Ok(Some(Start::Here));
         }
         let start = start.or(self.context.start.filter(|_| settings::Key::Start.variable_value().is_none()));
         let is_here = start.is_none() && (self.has_image() || self.has_terminal || !self.request.script.is_empty());

@@ -6,3 +6,4 @@ pub mod directives;
 pub mod job_file;
 pub mod slurm_options;
 pub mod slurm_site;
+pub mod slurm_traits;
