@@ -37,6 +37,8 @@ WIDER_PATTERNS = [("^[a-z0-9._-]+$", "^[a-zA-Z0-9._@-]+$")]
 BOUNDS = {"minimum": min, "minLength": min, "minItems": min, "maximum": max, "maxLength": max, "maxItems": max}
 # Fair-share values, which change while jobs run.
 TENANT_USAGE = ("owed_gpu_ms", "usage_core_ms", "usage_gpu_ms", "used_ppm")
+# These also change with the jobs that resume and end.
+TENANT_LOAD = (*TENANT_USAGE, "live_jobs", "running_jobs", "used_cores", "used_gpu_milli", "used_gpus", "used_mem_mib")
 SIOCSIFFLAGS = 0x8914
 IFF_UP = 1
 
@@ -179,6 +181,11 @@ def recorded_jobs(fixtures: Path) -> dict[str, Any]:
     return {str(job["id"]): job for job in json_documents(read_fixture(fixtures / "jobs.jsonl"))}
 
 
+def recorded_output(fixture: Path) -> dict[str, Any]:
+    """Maps each command or HTTP path to its output."""
+    return {it["path"]: it["body"] for it in json_documents(read_fixture(fixture))}
+
+
 def check_jobs(cluster: StoredCluster, fixtures: Path, skipped: Iterable[str] = ()) -> None:
     for job_id, job in without(recorded_jobs(fixtures), *skipped).items():
         # Agents supply the first two, and the reason's wording may change. The revision changes with a lease or a hold,
@@ -187,6 +194,13 @@ def check_jobs(cluster: StoredCluster, fixtures: Path, skipped: Iterable[str] = 
         if job["state"] == "RUNNING":
             ignored += ["run_ms", "gpu_ms", "idle_warning", "server"]
         expect(f"job {job_id}", without(job, *ignored), cluster.json("show", job_id))
+
+
+def check_output(cluster: StoredCluster, job: str, output: str) -> None:
+    """Ignores the notes that Ares adds, such as which copy an attempt resumed from."""
+    cluster.invoke("wait", job)
+    lines = [line for line in cluster.invoke("logs", job).splitlines() if not line.startswith("ares: ")]
+    expect(f"output of job {job}", output.splitlines(), lines)
 
 
 def check_audit_log(cluster: StoredCluster, recorded: list[Any]) -> None:

@@ -9,21 +9,22 @@ from typing import Any
 
 from harness import Failure
 from released_common import (
-    TENANT_USAGE,
+    TENANT_LOAD,
     StoredCluster,
     check_audit_log,
     check_jobs,
     check_keyspace,
     check_metrics,
     check_openapi,
+    check_output,
     check_service_token,
     check_site_files,
     expect,
     expect_keys,
-    json_documents,
     main,
     read_fixture,
     recorded_jobs,
+    recorded_output,
     restore_backup,
     service_address,
     without,
@@ -59,18 +60,11 @@ SERVICE_SETTINGS = (
 )
 
 
-def recorded_output(fixture: Path) -> dict[str, Any]:
-    """Maps each command or HTTP path to its output."""
-    return {it["path"]: it["body"] for it in json_documents(read_fixture(fixture))}
-
-
 def check_settings(cluster: StoredCluster, recorded: dict[str, Any]) -> None:
     check_audit_log(cluster, recorded["audit"])
     for command in ("policy show", "partition list"):
         expect(command, recorded[command], cluster.json(*command.split()))
-    # The use of resources changes with the jobs that resume and end.
-    use = (*TENANT_USAGE, "live_jobs", "running_jobs", "used_cores", "used_gpu_milli", "used_gpus", "used_mem_mib")
-    tenants = [without(tenant, *use) for tenant in recorded["tenant list"]]
+    tenants = [without(tenant, *TENANT_LOAD) for tenant in recorded["tenant list"]]
     expect("tenants", tenants, cluster.json("tenant", "list"))
 
 
@@ -138,13 +132,6 @@ def check_responses_with_instance(cluster: StoredCluster, responses: dict[str, A
         raise Failure("no instance of model is ready")
     recorded = f"/v1/jobs/{INSTANCE}"
     check_responses(cluster, without(responses, recorded) | {f"/v1/jobs/{ready[0]}": responses[recorded]})
-
-
-def check_output(cluster: StoredCluster, job: str, output: str) -> None:
-    """Ignores the notes that Ares adds, such as which copy an attempt resumed from."""
-    cluster.invoke("wait", job)
-    lines = [line for line in cluster.invoke("logs", job).splitlines() if not line.startswith("ares: ")]
-    expect(f"output of job {job}", output.splitlines(), lines)
 
 
 def check_persistent_files(cluster: StoredCluster) -> None:

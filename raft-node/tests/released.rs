@@ -41,7 +41,7 @@ fn unpacked(name: &str) -> Vec<(String, TempDir)> {
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
 fn released_backups_are_rewritten_byte_for_byte() {
-    for name in ["copy", "busy-copy", "level3/copy", "new-in-level4/copy", "new-in-0.5.0/copy"] {
+    for name in ["copy", "busy-copy", "level3/copy", "new-in-level4/copy", "new-in-0.5.0/copy", "new-in-0.6.0/copy"] {
         for (from, dir) in unpacked(name) {
             let old = Snapshot::kept_at(&dir.path().join("copy")).expect("a copy");
             old.verify().expect("its files are whole");
@@ -112,6 +112,7 @@ async fn a_released_log_replays_from_the_start_to_its_recorded_digest() {
     replay_from_start("level3/cluster", "r1/data", "level3/copy").await;
     replay_from_start("new-in-level4/cluster", "r1/data", "new-in-level4/copy").await;
     replay_from_start("new-in-0.5.0/cluster", "r1/data", "new-in-0.5.0/copy").await;
+    replay_from_start("new-in-0.6.0/cluster", "r1/data", "new-in-0.6.0/copy").await;
 }
 
 /// Replays the log of the replica directory `data` in each `archive`, and compares the state with its `backup`.
@@ -146,12 +147,13 @@ async fn replaying_a_released_log_onto_a_backup_reproduces_the_replicas_state() 
 }
 
 /// At level 3, a lease extension and an unlimited lease follow the backup. At levels 4 and 5, changes of services
-/// and of the site file do.
+/// and of the site file do, and at level 6 a drain and the renaming of a job.
 #[tokio::test]
 #[ignore = "needs ARES_TEST_DATA"]
 async fn replaying_each_feature_levels_log_onto_a_backup_reproduces_the_state() {
     let archives = |level| unpacked(&format!("{level}/cluster")).into_iter().zip(unpacked(&format!("{level}/copy")));
-    for ((from, cluster), (_, backup)) in ["level3", "new-in-level4", "new-in-0.5.0"].into_iter().flat_map(archives) {
+    let levels = ["level3", "new-in-level4", "new-in-0.5.0", "new-in-0.6.0"];
+    for ((from, cluster), (_, backup)) in levels.into_iter().flat_map(archives) {
         let dir = cluster.path().join("r1/data");
         let image = opened(&dir);
         let mut state = Snapshot::kept_at(&backup.path().join("copy")).expect("a backup").load().expect("it opens");
