@@ -37,12 +37,13 @@ impl Item {
 }
 
 /// A text or number is one word, a list has a word for each element, and `{"lr": 0.1}` is `--lr=0.1`.
+/// `false` is passed like any other value: leaving it out would give a program whose default is true the opposite.
 fn of_json(text: &str) -> Option<Item> {
     let words = match text.trim_start().chars().next()? {
         '[' => serde_json::from_str::<Vec<&RawValue>>(text).ok()?.into_iter().map(plain).collect(),
         '{' => {
             let option = |(name, value): (String, &RawValue)| match value.get() {
-                "null" | "false" => None,
+                "null" => None,
                 "true" => Some(format!("--{name}")),
                 _ => Some(format!("--{name}={}", plain(value))),
             };
@@ -127,6 +128,7 @@ mod tests {
                 "{\"seed\": 7, \"lr\": 1e-4, \"amp\": true, \"x\": null, \"name\": \"a b\"}",
                 vec!["--amp", "--lr=1e-4", "--name=a b", "--seed=7"],
             ),
+            ("{\"amp\": false}", "{\"amp\": false}", vec!["--amp=false"]),
         ] {
             let wanted = Item { text: text.to_owned(), words: words.into_iter().map(str::to_owned).collect() };
             assert_eq!(Item::read(json, true), wanted, "{json}");

@@ -20,7 +20,11 @@ pub(super) type Values = BTreeMap<String, Value>;
 
 /// A JSON object, or words such as `--lr 0.1 --batch=32 --amp seed=7`.
 pub(super) fn of_item(item: &str, is_json: bool) -> Values {
-    if is_json { of_object(item) } else { of_arguments(item).filter(fits) }.unwrap_or_default()
+    let values = if is_json { of_object(item) } else { of_arguments(item).filter(fits) };
+    let mut values = values.unwrap_or_default();
+    // A task gets no argument for null, so it runs with its program's default.
+    values.retain(|_, value| !value.is_null());
+    values
 }
 
 /// A JSON object, a Python dict, or pairs such as `loss=0.1 accuracy=0.9`, which commas or semicolons may separate.
@@ -202,7 +206,10 @@ mod tests {
         ] {
             assert_eq!(json!(of_item(item, false)), expected, "{item}");
         }
-        assert_eq!(json!(of_item(r#"{"lr": 1e-4}"#, true)), json!({"lr": 0.0001}));
+        assert_eq!(
+            json!(of_item(r#"{"lr": 1e-4, "amp": false, "x": null}"#, true)),
+            json!({"lr": 0.0001, "amp": false})
+        );
         assert_eq!(json!(of_item(r#""lr=1""#, true)), json!({}));
     }
 
