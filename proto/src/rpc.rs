@@ -213,6 +213,7 @@ impl Rpc {
             | Rpc::AgentsFetchBodies
             | Rpc::AgentsSyncCheckpoints
             | Rpc::AgentsSyncJobCheckpoints
+            | Rpc::AgentsPinImage
             | Rpc::AgentsCheckGrants
             | Rpc::UploadsDownload
             | Rpc::InputsLocate

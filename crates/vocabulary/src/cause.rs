@@ -65,6 +65,8 @@ causes! {
     "LIMIT_ELAPSED" LimitElapsed { limit_ms: u64, elapsed_ms: u64 };
     /// The change requires a pending job.
     "JOB_RUNNING" JobRunning;
+    /// A resubmission changes what the job computes, and does not say whether to resume from its saved state.
+    "WORK_CHANGED" WorkChanged;
     /// The request ID is too old to deduplicate.
     "REQUEST_EXPIRED" RequestExpired { created_ms: i64, horizon_ms: i64 };
     /// The request ID is ahead of the cluster's clock.

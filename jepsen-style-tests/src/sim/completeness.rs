@@ -36,6 +36,7 @@ mod tests {
             "there is no TLS or authentication",
         ),
         ("Note Traced Txn", "no job or node depends on them"),
+        ("PinImage", "no job has an image, and no placement depends on its pin"),
         ("ControlJob", "it runs the code of Cancel, Hold and the like, and adds a note that no placement depends on"),
         ("ApplySite", "it runs the code of SetTenant, SetPolicy and the like, in one step"),
     ];
@@ -50,7 +51,8 @@ mod tests {
             "they act on real processes and their output",
         ),
         (
-            "Container.image Container.mounts Container.workdir Container.env Selector.containers",
+            "Container.image Container.mounts Container.workdir Container.env Selector.containers
+             Selector.image_pins Body.image_pin",
             "the agent's core prepares a container as it does an upload",
         ),
         (

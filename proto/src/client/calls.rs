@@ -181,6 +181,7 @@ calls! {
     Leader unary check_grants(v1::CheckGrantsRequest) -> v1::CheckGrantsReply = AgentsCheckGrants;
     Leader unary sync_checkpoints(v1::SyncCheckpointsRequest) -> v1::SyncCheckpointsReply = AgentsSyncCheckpoints;
     Leader unary sync_job_checkpoints(v1::SyncCheckpointsRequest) -> v1::SyncCheckpointsReply = AgentsSyncJobCheckpoints;
+    Leader unary pin_image(v1::PinImageRequest) -> v1::PinImageReply = AgentsPinImage;
     Leader unary list_clusters(v1::ListClustersRequest) -> v1::ListClustersReply = ClustersListClusters;
     Leader unary set_cluster(v1::SetClusterRequest) -> v1::ClusterReply = ClustersSetCluster;
     Leader unary invite_cluster(v1::InviteClusterRequest) -> v1::InviteClusterReply = ClustersInviteCluster;

@@ -45,7 +45,7 @@ use cluster::{feature_level, history_retention, license, policy, site, tenant, t
 use federation::partners;
 use jobs::{cancel, cancel_tasks, control, dependencies, hold, hold_tasks, kill, remove_files, update};
 use kv::{compact, lock, session, txn};
-use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, preempt, report, stall, timeout};
+use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, pin_image, preempt, report, stall, timeout};
 use nodes::{drain, fencing, gpu_drain, gpu_health, partition, reachability, register, remove, reservation};
 use restore::reconcile;
 
@@ -235,6 +235,7 @@ impl State {
             Command::ReclaimIdle(preempt) => preempt::apply(self, ctx, &preempt, idle::check_rights),
             Command::WarnIdle { tokens, is_idle } => idle::warn(self, ctx, &tokens, is_idle),
             Command::Checkpoint { token, path, step } => checkpoint::apply(self, ctx, token, &path, step),
+            Command::PinImage { token, pin } => pin_image::apply(self, token, &pin),
             Command::ReportCheckpoints { node, reports } => checkpoints::report(self, ctx, node, &reports),
             Command::ReconcileCheckpoints { jobs } => checkpoints::reconcile(self, ctx, &jobs),
             Command::PlaceCopies { placements } => checkpoints::place(self, ctx, &placements),

@@ -161,6 +161,7 @@ impl Draft {
             | Command::ReclaimIdle(_)
             | Command::WarnIdle { .. }
             | Command::Checkpoint { .. }
+            | Command::PinImage { .. }
             | Command::ReportCheckpoints { .. }
             | Command::ReconcileCheckpoints { .. }
             | Command::PlaceCopies { .. }
@@ -219,7 +220,10 @@ fn updated(state: &State, update: &UpdateJob) -> Option<String> {
     let before = &state.jobs.get(&update.job)?.value.spec;
     let NewOrder { priority, class, nice } = &update.order;
     let changes = [
-        update.limit_ms.map(|ms| format!("time limit {} -> {}", limit(before.limit_ms), limit(ms))),
+        update
+            .new_limit_ms(before.limit_ms)
+            .ok()?
+            .map(|ms| format!("time limit {} -> {}", limit(before.limit_ms), limit(ms))),
         priority.map(|priority| format!("priority {} -> {priority}", before.priority)),
         class.as_ref().map(|class| format!("priority class \"{class}\"")),
         nice.map(|nice| format!("nice {} -> {nice}", before.nice())),

@@ -309,6 +309,11 @@ pub enum Command {
     SetReservation(Box<SetReservation>),
     /// Deletes files of a job, or of tasks of an array, on all nodes.
     RemoveFiles(Box<RemoveFiles>),
+    /// Records which version of its image an attempt's job runs, unless that is known already.
+    PinImage {
+        token: Token,
+        pin: Box<crate::spec::ImagePin>,
+    },
 }
 
 /// Cancels, holds or requeues a job, and records who did so and why.
@@ -360,6 +365,7 @@ impl Command {
     /// The feature level that introduced this variant. For its fields see `encoding::extension`.
     pub fn level(&self) -> u16 {
         match self {
+            Command::PinImage { .. } => 7,
             Command::ControlJob(_) | Command::SetReservation(_) | Command::RemoveFiles(_) => 6,
             Command::HoldRestore | Command::ConfirmRestore => 5,
             Command::SubmitJob(submit) if submit.spec.is_client() => 4,
@@ -497,6 +503,9 @@ pub struct UpdateJob {
     pub top: Option<bool>,
     #[serde(with = "Extension::<217>")]
     pub options: Vec<NewOption>,
+    /// In place of `limit_ms`: added to the job's present limit.
+    #[serde(with = "Extension::<227>")]
+    pub limit_change_ms: i64,
 }
 
 /// Changes a job's queue position; absent fields keep their values.

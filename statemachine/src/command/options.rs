@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::NodeSelection;
+use crate::encoding::extension::Extension;
 use crate::nodes::network_domain::Topology;
 use crate::record::{Counts, MailType};
 use crate::text::{clip, utc};
@@ -94,4 +95,7 @@ pub struct SetReservation {
     pub duration_ms: Option<u64>,
     pub requeue: Option<bool>,
     pub reason: Option<String>,
+    /// In place of `duration_ms`: added to the present duration.
+    #[serde(with = "Extension::<228>")]
+    pub duration_change_ms: i64,
 }

@@ -253,6 +253,10 @@ pub const FIELDS: &[Field] = &[
     Field { number: 224, of: "Body", name: "mounts_work", level: 6 },
     Field { number: 225, of: "Policy", name: "first_shared_job", level: 6 },
     Field { number: 226, of: "SetTenant", name: "members_read", level: 6 },
+    Field { number: 227, of: "UpdateJob", name: "limit_change_ms", level: 7 },
+    Field { number: 228, of: "SetReservation", name: "duration_change_ms", level: 7 },
+    Field { number: 229, of: "Body", name: "image_pin", level: 7 },
+    Field { number: 230, of: "Selector", name: "image_pins", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

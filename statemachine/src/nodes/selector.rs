@@ -152,6 +152,7 @@ impl Selector {
             checkpoints: false,
             inputs: false,
             task_inputs: false,
+            image_pins: false,
             readiness: false,
             server_nodes: BTreeSet::new(),
             gpu_share: None,
@@ -179,6 +180,9 @@ impl Selector {
         }
         if self.containers && !node.runs_containers() {
             return Some("it runs no containers, and the job has an image");
+        }
+        if self.image_pins && node.has_agent_before_0_7() {
+            return Some("its agent is too old to run the same version of an image as other nodes");
         }
         if self.activity_reports && node.has_old_agent() {
             return Some("its agent is too old for a job with a stall timeout");
@@ -262,6 +266,10 @@ impl Node {
         self.has_agent_before_0_5() || self.version == "0.5.0"
     }
 
+    pub fn has_agent_before_0_7(&self) -> bool {
+        self.has_agent_before_0_6() || self.version == "0.6.0"
+    }
+
     /// Whether the node has a working container runtime.
     pub fn runs_containers(&self) -> bool {
         self.labels.contains_key(CONTAINERS)
@@ -290,7 +298,11 @@ impl fmt::Display for Selector {
         let GpuMemory { min_mib, sizes } = &self.gpu_memory;
         flags.extend((*min_mib > 0).then(|| format!("--min-gpu-mem {min_mib}MiB")));
         flags.extend(sizes.values().flatten().map(|gb| format!("--gpu-type *-{gb}gb")));
-        flags.extend(self.containers.then(|| "--image".to_owned()));
+        if self.image_pins {
+            flags.push("--image (agent 0.7.0 or later)".to_owned());
+        } else if self.containers {
+            flags.push("--image".to_owned());
+        }
         flags.extend(self.activity_reports.then(|| "--stall-timeout (agent 0.3.0 or later)".to_owned()));
         flags.extend(self.stated_progress.then(|| "--stall-pattern or --stall-file (agent 0.4.0 or later)".to_owned()));
         if self.task_inputs {
@@ -353,6 +365,7 @@ mod tests {
             checkpoints: false,
             inputs: false,
             task_inputs: false,
+            image_pins: false,
             partitions: PartitionAccess::default(),
             readiness: false,
             server_nodes: BTreeSet::new(),

@@ -326,8 +326,7 @@ pub struct Retry {
     pub on_exit: Box<[u8]>,
 }
 
-/// What a rank executes. `apply` does not read it. It is kept apart from the job so that a change of the job's state
-/// does not rewrite it.
+/// What a rank executes. It is kept apart from the job so that a change of the job's state does not rewrite it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Body {
     pub argv: Vec<String>,
@@ -382,6 +381,9 @@ pub struct Body {
     /// path of no existing job.
     #[serde(with = "Extension::<224>")]
     pub mounts_work: bool,
+    /// Set once a node has looked up the image's tag. It has a fixed size, which the limits do not count.
+    #[serde(with = "Extension::<229>")]
+    pub image_pin: Option<Box<ImagePin>>,
 }
 
 /// A result of another job, which each attempt gets at the same relative path.
@@ -485,6 +487,22 @@ pub struct Container {
     pub workdir: String,
     /// Variables that override the image's.
     pub env: BTreeMap<String, String>,
+}
+
+/// The one version of a job's image that all its nodes and attempts run. At least one field is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImagePin {
+    /// By which its registry serves it; empty for a local image.
+    pub digest: String,
+    /// By which podman and Docker find it in their stores; empty from Apptainer.
+    pub id: String,
+}
+
+impl ImagePin {
+    /// What users are shown.
+    pub fn digest_or_id(&self) -> &str {
+        if self.digest.is_empty() { &self.id } else { &self.digest }
+    }
 }
 
 /// A host file or directory, and its mount point in the container.

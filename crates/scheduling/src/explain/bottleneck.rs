@@ -34,6 +34,7 @@ pub(crate) fn bottleneck(nodes: &PlanNodes<'_>, cache: &mut Cache, shape: &Shape
         shape.node_selector.as_ref().filter(|selector| !selector.account.is_empty() || !selector.things.is_empty());
     let own = own.map(|selector| Selector {
         containers: selector.containers,
+        image_pins: selector.image_pins,
         activity_reports: selector.activity_reports,
         stated_progress: selector.stated_progress,
         checkpoints: selector.checkpoints,

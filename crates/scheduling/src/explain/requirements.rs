@@ -49,6 +49,7 @@ pub(crate) fn relaxed_selectors(shape: &Shape) -> Vec<(String, Option<Box<Select
         account: selector.account.clone(),
         devices: selector.devices.clone(),
         containers: selector.containers,
+        image_pins: selector.image_pins,
         activity_reports: selector.activity_reports,
         stated_progress: selector.stated_progress,
         checkpoints: selector.checkpoints,

@@ -66,13 +66,17 @@ impl State {
                     }
                 }
                 // Only a waiting job takes options, and there `apply` limits the time of operators too.
-                let has_options = !change.options.is_empty();
-                let Some(limit_ms) = change.limit_ms.as_mut().filter(|_| !has_options) else { return Ok(()) };
+                if !change.options.is_empty() || change.limit_ms.is_none() && change.limit_change_ms == 0 {
+                    return Ok(());
+                }
                 let job = ownership::live_job(self, &Ctx::new(self, 0, &cmd.actor, None), change.job)?;
                 // From an operator 0 means no limit; from a user, the tenant's default.
-                *limit_ms = submit::time_limit(self, *limit_ms, &job.spec, job.tenant)?;
+                if let Some(limit_ms) = &mut change.limit_ms {
+                    *limit_ms = submit::time_limit(self, *limit_ms, &job.spec, job.tenant)?;
+                }
+                let Some(limit_ms) = change.new_limit_ms(job.spec.limit_ms)? else { return Ok(()) };
                 let lease = self.lease_of(change.job).and_then(|token| self.leases.get(&token));
-                update::another_limit(self, false, (change.job, job), lease.map(|lease| &lease.value), *limit_ms)
+                update::another_limit(self, false, (change.job, job), lease.map(|lease| &lease.value), limit_ms)
                     .map(drop)
             }
             _ => Ok(()),

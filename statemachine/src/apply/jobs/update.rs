@@ -7,8 +7,9 @@
 //! extend a running job, and may exceed the tenant's maximum.
 //!
 //! Refuses NOT_FOUND, CONFLICT (the task of an array that has not started, or a limit that the running attempt has
-//! passed), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED; INVALID_SPEC for a limit above the tenant's or the longest, and for
-//! other wrong fields; DEADLINE_TOO_SOON; PRIORITY_UNKNOWN, PRIORITY_DENIED; QUOTA for more time than a budget has left.
+//! passed; a relative change of no limit, or one that leaves no time), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED;
+//! INVALID_SPEC for a limit above the tenant's or the longest, and for other wrong fields; DEADLINE_TOO_SOON;
+//! PRIORITY_UNKNOWN, PRIORITY_DENIED; QUOTA for more time than a budget has left.
 
 use vocabulary::Cause;
 
@@ -21,6 +22,7 @@ use crate::id::*;
 use crate::record::*;
 use crate::spec::{JobOptions, MAX_NICE};
 use crate::state::State;
+use crate::text::span;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Result<Reply, Rejection> {
     let Some(top) = update.top else { return change_spec(state, ctx, update) };
@@ -44,7 +46,7 @@ fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Resu
     let draft = update_options::draft(state, ctx.actor, former, update)?;
     let job = draft.as_ref().map_or(former, |draft| &draft.job);
     let mut spec = job.spec.clone();
-    if let Some(limit_ms) = update.limit_ms {
+    if let Some(limit_ms) = update.new_limit_ms(before.limit_ms)? {
         let lease = token.and_then(|token| state.leases.get(&token));
         let is_operator = state.is_at_least(Role::Operator, ctx.actor);
         spec.limit_ms = another_limit(state, is_operator, (id, job), lease.map(|lease| &lease.value), limit_ms)?;
@@ -104,6 +106,29 @@ fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Resu
         ctx.emit(Change::JobSubmitted { job: id });
     });
     DONE
+}
+
+impl UpdateJob {
+    /// The time limit that it requests for a job that has `present_ms`; `None` = unchanged.
+    pub(crate) fn new_limit_ms(&self, present_ms: u64) -> Result<Option<u64>, Rejection> {
+        if self.limit_change_ms == 0 {
+            return Ok(self.limit_ms);
+        }
+        if self.limit_ms.is_some() {
+            return Err(Rejection::new(Code::InvalidSpec, "limit_change_ms cannot be combined with limit_ms"));
+        }
+        let id = self.job;
+        if present_ms == 0 {
+            return Err(Rejection::new(Code::Conflict, format!("job {id} has no time limit to change: set one")));
+        }
+        let limit_ms = present_ms.saturating_add_signed(self.limit_change_ms);
+        // 0 would lift the limit.
+        if limit_ms == 0 {
+            let detail = format!("the time limit of job {id} is only {}: take off less", span(present_ms));
+            return Err(Rejection::new(Code::Conflict, detail));
+        }
+        Ok(Some(limit_ms))
+    }
 }
 
 /// The time limit that the job gets for a request of `requested_ms`. `lease` is set if the job is running.

@@ -41,7 +41,7 @@ pub(super) fn draft(state: &State, actor: &str, job: &Job, update: &UpdateJob) -
         spec.shape.set_partition_access(state.partition_access(*tenant));
     }
     // A new time limit is checked when it is set.
-    if update.limit_ms.is_none() {
+    if update.limit_ms.is_none() && update.limit_change_ms == 0 {
         spec.limit_ms = submit::time_limit(state, spec.limit_ms, spec, *tenant)?;
     }
     Ok(Some(draft))

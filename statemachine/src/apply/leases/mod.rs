@@ -31,6 +31,7 @@ pub(super) mod expire;
 pub(super) mod extend;
 pub(super) mod grant;
 pub(super) mod idle;
+pub(super) mod pin_image;
 pub(super) mod preempt;
 pub(super) mod report;
 pub(super) mod stall;

@@ -66,7 +66,18 @@ pub(crate) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReserv
 /// Replaces the reservation in one step, so that no other job can take a node that stays in it. Jobs that it has
 /// admitted stay admitted.
 pub(crate) fn set(state: &mut State, ctx: &mut Ctx<'_>, set: &SetReservation) -> Result<Reply, Rejection> {
-    let SetReservation { name, maintenance, tenants, users, nodes, start_wall_ms, duration_ms, requeue, reason } = set;
+    let SetReservation {
+        name,
+        maintenance,
+        tenants,
+        users,
+        nodes,
+        start_wall_ms,
+        duration_ms,
+        duration_change_ms,
+        requeue,
+        reason,
+    } = set;
     let (id, former) = state.reservation(name).map(|(id, window)| (id, window.clone())).ok_or_else(|| unknown(name))?;
     let now_ms = state.meta.wall_ms;
     let conflict = |why: &str| Err(Rejection::new(Code::Conflict, format!("reservation {name:?} {why}")));
@@ -76,6 +87,10 @@ pub(crate) fn set(state: &mut State, ctx: &mut Ctx<'_>, set: &SetReservation) ->
         Some(ms) if former.begun.is_none() || ms == former.start_wall_ms => ms,
         Some(_) => return conflict("has begun, so its start cannot change"),
     };
+    if duration_ms.is_some() && *duration_change_ms != 0 {
+        return Err(Rejection::new(Code::InvalidSpec, "duration_change_ms cannot be combined with duration_ms"));
+    }
+    let present_ms = former.end_wall_ms.abs_diff(former.start_wall_ms);
     let whole = CreateReservation {
         name: name.clone(),
         maintenance: maintenance.unwrap_or(former.is_maintenance()),
@@ -83,7 +98,7 @@ pub(crate) fn set(state: &mut State, ctx: &mut Ctx<'_>, set: &SetReservation) ->
         users: users.clone().unwrap_or_default(),
         nodes: nodes.clone().unwrap_or_default(),
         start_wall_ms,
-        duration_ms: duration_ms.unwrap_or(former.end_wall_ms.abs_diff(former.start_wall_ms)),
+        duration_ms: duration_ms.unwrap_or(present_ms.saturating_add_signed(*duration_change_ms)),
         requeue: requeue.unwrap_or(former.requeue),
         reason: reason.as_deref().map_or_else(|| former.reason.clone(), clip),
     };

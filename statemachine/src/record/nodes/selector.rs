@@ -64,6 +64,9 @@ pub struct Selector {
     /// Filled in by `apply`, from the job's tenant.
     #[serde(with = "Extension::<205>")]
     pub partitions: PartitionAccess,
+    /// Only nodes whose agent runs the pinned version of an image that is named by a tag.
+    #[serde(with = "Extension::<230>")]
+    pub image_pins: bool,
 }
 
 /// The site's partitions as one tenant sees them. Both lists are empty if it may use all of them.

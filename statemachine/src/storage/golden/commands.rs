@@ -84,6 +84,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::RollbackService { .. } => "rollback_service",
         Command::ControlJob(_) => "control_job",
         Command::RemoveFiles(_) => "remove_files",
+        Command::PinImage { .. } => "pin_image",
     }
 }
 
@@ -341,6 +342,7 @@ pub(super) fn commands() -> Vec<Command> {
         })),
         super::updates::set_reservation(),
         super::checkpoints::remove_files(),
+        Command::PinImage { token: Token(300), pin: super::updates::image_pin() },
     ]
 }
 

@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::{NewGpus, NewOption, NodeSelection, RequirementsUpdate, SetReservation};
 use crate::record::{Attachments, Mail, MailType};
-use crate::spec::{After, AfterKind};
+use crate::spec::{After, AfterKind, ImagePin};
 
 pub(super) fn records(golden: &mut Golden) {
     let mut again = job();
@@ -23,6 +23,15 @@ pub(super) fn records(golden: &mut Golden) {
     begun.rare.get_or_insert_default().mailed_begin = Some(Token(300));
     golden.record("job.mailed_begin", &versioned(begun));
     golden.record("bucket.first_end_ms", &Bucket { rows: 1, first_end_ms: 1_800_000_000_000, ..Bucket::default() });
+    golden.record("update_job.limit_change_ms", &UpdateJob { limit_change_ms: -70_000, ..UpdateJob::default() });
+    let longer = SetReservation { duration_change_ms: 70_000, ..SetReservation::default() };
+    golden.record("set_reservation.duration_change_ms", &longer);
+    golden.record("body.image_pin", &Body { image_pin: Some(image_pin()), ..Body::default() });
+    golden.record("selector.image_pins", &crate::nodes::selector::Selector { image_pins: true, ..Default::default() });
+}
+
+pub(super) fn image_pin() -> Box<ImagePin> {
+    Box::new(ImagePin { digest: "sha256:0f".into(), id: "sha256:1e".into() })
 }
 
 pub(super) fn rename() -> Vec<Cmd> {
@@ -105,6 +114,7 @@ pub(super) fn set_reservation() -> Command {
         duration_ms: Some(3_600_000),
         requeue: Some(true),
         reason: Some("fans".into()),
+        duration_change_ms: 0,
     }))
 }
 
