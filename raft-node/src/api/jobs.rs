@@ -84,12 +84,12 @@ impl v1::jobs_server::Jobs for Api {
         let (person, request) = requests::split_caller(request);
         let id = requests::request_id(&request.request_id)?;
         let user = requests::user(person.as_ref(), &request.user)?;
-        let resubmit::Resubmission { submit, checkpoints, changes_work } = self.resubmission(&request, &user).await?;
+        let resubmit::Resubmission { submit, checkpoints } = self.resubmission(&request, &user).await?;
         let warning = self.submission_warning(person.as_ref(), submit.spec.nice().into(), submit.spec.lease_ttl_ms);
         let submission = self.restricted(person.as_ref(), submissions::command(id, user, submit))?;
         let reply = self.submit(person.as_ref(), submission).await?;
         let checkpoints = checkpoints.into_iter().collect();
-        Ok(Response::new(v1::SubmitJobReply { checkpoints, warning, changes_work, ..reply }))
+        Ok(Response::new(v1::SubmitJobReply { checkpoints, warning, ..reply }))
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::CancelJobReply>, Status> {

@@ -169,6 +169,9 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         nodes.inputs = true;
         nodes.task_inputs = inputs.iter().any(|input| input.task.is_some());
     }
+    if level >= 7 && !container.image.is_empty() && !container.image.contains('@') {
+        spec.shape.node_selector.get_or_insert_default().image_pins = true;
+    }
     let persist = read_persist(&persist, &cwd, &mut fields);
     if !persist.is_empty() {
         spec.shape.node_selector.get_or_insert_default().persist = true;
@@ -208,6 +211,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             inputs,
             ready,
             mounts_work: level >= 6 && !persist.is_empty(),
+            image_pin: None,
             persist,
         },
         hold,
@@ -448,6 +452,10 @@ pub(super) fn whole(submit: SubmitJob) -> v1::JobSpec {
     let body = job.body.get_or_insert_default();
     body.env = submit.body.env.into_iter().collect();
     body.container_env = submit.body.container.env.into_iter().collect();
+    // The partner would look up the tag again.
+    if let Some(pin) = submit.body.image_pin.filter(|pin| !pin.digest.is_empty()) {
+        job.image = format!("{}@{}", job.image, pin.digest);
+    }
     job
 }
 

@@ -107,7 +107,7 @@ impl<'a> Caller<'a> {
                     self.send(rpc, etcdserverpb::LeaseRevokeRequest { id: session().await.cast_signed() }).await?;
                 responses.message().await.map(|_| responses)
             }
-            AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek => {
+            AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek | AgentsPinImage => {
                 self.send(rpc, v1::ReportRequest { node_id, epoch: 1, items: vec![] }).await
             }
             AgentsSyncCheckpoints | AgentsSyncJobCheckpoints => {

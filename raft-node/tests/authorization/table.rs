@@ -79,7 +79,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         AgentsRegister | AgentsSession | AgentsFetchBodies | AgentsCheckGrants | UploadsDownload => Access::Agents,
         AgentsWatchElections | InputsLocate | InputsListPinned => Access::Agents,
         AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek => Access::OwnAgent,
-        AgentsSyncCheckpoints | AgentsSyncJobCheckpoints => Access::OwnAgent,
+        AgentsSyncCheckpoints | AgentsSyncJobCheckpoints | AgentsPinImage => Access::OwnAgent,
         ClusterAddReplica | AuditNote => Access::Replicas,
 
         PeerAppend | PeerVote | PeerPreVote | PeerSnapshot | PeerMissingFiles | PeerTransferLeader | PeerReadIndex

@@ -63,6 +63,7 @@ impl v1::reservations_server::Reservations for Api {
             nodes: request.nodes.map(select),
             start_wall_ms: request.start_unix_ms,
             duration_ms: request.duration_ms,
+            duration_change_ms: request.duration_change_ms,
             requeue: request.requeue,
             reason: request.reason,
         };

@@ -30,8 +30,7 @@ pub(super) async fn apply(api: &Api, request: Request<v1::ApplySiteRequest>) -> 
         site_defaults::validate(api, &next).map_err(at(DEFAULTS, ""))?;
         if role.is_some_and(|role| role < Role::Admin) && site_defaults::changes_what_jobs_run(&state, &next)? {
             let cause = Cause::InvalidSiteObject { section: DEFAULTS.to_owned(), name: String::new() };
-            let detail =
-                "only an admin can change env, container-env and mount, because they reach into all users' jobs";
+            let detail = "only an admin can change env and mount, because they reach into all users' jobs";
             return Err(errors::with_cause(reason::ROLE_NEEDED, cause, detail));
         }
     }

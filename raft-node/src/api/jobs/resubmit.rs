@@ -9,13 +9,15 @@ use std::future::ready;
 use proto::restore::{self, Checkpoints};
 use proto::{error, reason, v1};
 use statemachine::command::SubmitJob;
-use statemachine::record::{Body, Job, TaskOutcome};
+use statemachine::record::{Attachments, Body, Job, TaskOutcome};
 use statemachine::spec::AfterKind;
 use statemachine::{JobId, State};
 use tonic::Status;
+use vocabulary::Cause;
 
 use super::history::HistoryReadError;
 use super::resource_update::{self, Layout};
+use crate::api::errors::with_cause;
 use crate::api::{Api, enum_names, spec};
 use crate::leader::checkpoints::view::displayed_path;
 
@@ -26,7 +28,6 @@ pub(super) struct Resubmission {
     pub submit: SubmitJob,
     /// What the new job resumes from.
     pub checkpoints: Checkpoints,
-    pub changes_work: bool,
 }
 
 impl Api {
@@ -69,30 +70,13 @@ impl Api {
         self.redirect_inputs(&state, &mut submit, &request.after).await?;
         let new_body = request.job.as_ref().and_then(|job| job.body.as_ref());
         let names_checkpoint = new_body.is_some_and(|body| body.env.contains_key("ARES_RESTORE_FROM"));
-        let changes_work = new_body.is_some_and(|given| is_other_work(&old_body, &submit.body, given));
         if request.afresh || names_checkpoint {
-            return Ok(Resubmission { submit, checkpoints: Checkpoints::new(), changes_work });
+            return Ok(Resubmission { submit, checkpoints: Checkpoints::new() });
         }
         let indexes = submit.spec.array().map(|array| array.ranges.clone()).unwrap_or_default();
         let is_rerun = |index: &u32| submit.spec.array().is_none_or(|array| array.nth_of(*index).is_some());
-        let mut sets: Vec<_> =
-            state.resumable_checkpoints(submit.spec.again_of()).filter(|set| is_rerun(&set.task.1)).collect();
-        // Other work would find the finished run in a persistent directory, and pass its result off as its own.
-        if changes_work && !request.resume {
-            let finished = sets.iter().filter(|set| has_succeeded(&state, (id, &job), set.task.1)).count();
-            if finished == sets.len() {
-                sets.clear();
-            } else if finished > 0 {
-                // The state machine passes on the directories of all tasks or of none.
-                let what = format!(
-                    "tasks of array {id} that succeeded would resume as finished and ignore the changes: \
-                     add --afresh to start all over, --resume to resume all, or --failed to resume the others"
-                );
-                return Err(error::refusal(reason::CONFLICT, what));
-            }
-        }
         let (mut managed, mut has_directory) = (Checkpoints::new(), false);
-        for set in sets {
+        for set in state.resumable_checkpoints(submit.spec.again_of()).filter(|set| is_rerun(&set.task.1)) {
             let Some(newest) = set.pending_exit().or(set.saved().next()) else { continue };
             managed.insert(set.task.1, displayed_path(set, newest));
             has_directory |= set.versions.iter().any(|version| version.persist.is_some());
@@ -108,11 +92,28 @@ impl Api {
             submit.spec.shape.node_selector.get_or_insert_default().persist |= has_directory;
             found.extend(managed);
         }
-        if request.resume && found.is_empty() {
-            let what = format!("job {id} has no checkpoint or persistent directory to resume from: omit --resume");
-            return Err(error::refusal(reason::CONFLICT, what));
+        if found.is_empty() {
+            if request.resume {
+                let what = format!("job {id} has no checkpoint or persistent directory to resume from: omit --resume");
+                return Err(error::refusal(reason::CONFLICT, what));
+            }
+            return Ok(Resubmission { submit, checkpoints: found });
         }
-        Ok(Resubmission { submit, checkpoints: found, changes_work })
+        // Saved settings, such as a learning rate, would override the new ones, and a finished run would pass for this one.
+        if !request.resume
+            && let Some(part) = changed_work(&old_body, &submit.body, new_body)
+        {
+            let what = format!(
+                "job {id} has saved state, and the new job differs in its {part}: \
+                 add --resume to continue from that state, or --afresh to start without it"
+            );
+            return Err(with_cause(reason::CONFLICT, Cause::WorkChanged, &what));
+        }
+        // The state continues with the software that wrote it, wherever the tag points by now.
+        if submit.body.container.image == old_body.container.image {
+            submit.body.image_pin = old_body.image_pin;
+        }
+        Ok(Resubmission { submit, checkpoints: found })
     }
 
     /// A job with its command and variables, from memory or history.
@@ -142,22 +143,39 @@ impl Api {
     }
 }
 
-/// Whether a resubmission changes what the job computes. `given` has only the variables that the user has set, not
-/// those that follow the resources.
-fn is_other_work(old: &Body, new: &Body, given: &v1::Body) -> bool {
-    let digest = |body: &Body| body.upload.as_ref().map(|upload| upload.digest.clone());
-    old.argv != new.argv
-        || given.env.iter().any(|(name, value)| old.env.get(name) != Some(value))
-        || old.container.env != new.container.env
-        || old.inputs != new.inputs
-        || digest(old) != digest(new)
-}
-
-/// Whether the job succeeded or, for an array, its task with this index.
-fn has_succeeded(state: &State, (id, job): (JobId, &Job), index: u32) -> bool {
-    let id = job.array().and_then(|(array, _)| array.nth_of(index)).map_or(id, |nth| id.nth_task(nth));
-    let in_memory = state.jobs.get(&id).and_then(|job| job.value.ended.as_ref()).map(|end| end.outcome);
-    in_memory.or_else(|| state.ended_job(id).map(|(outcome, _)| outcome)) == Some(TaskOutcome::Succeeded)
+/// Names a part of what the job computes that a resubmission changes, if there is one. `given` has only the variables
+/// that the user has set, not those that follow the resources.
+fn changed_work(old: &Body, new: &Body, given: Option<&v1::Body>) -> Option<&'static str> {
+    // The patterns are exhaustive, so that a new field needs a decision.
+    #[rustfmt::skip]
+    let Body {
+        argv, env, cwd, container, attached, upload, inputs, persist,
+        // These say how it is started, watched and stopped.
+        cwd_inode: _, input: _, gpu_indexes: _, no_rank_variables: _, auto_rank_variables: _, terminal: _, warning: _,
+        signal_scope: _, batch_signal: _, progress: _, ready: _, mounts_work: _, image_pin: _,
+    } = old;
+    #[rustfmt::skip]
+    let Attachments {
+        script, items, json_items,
+        stdout: _, stderr: _, appends: _, known_as: _, once: _, slurm: _, mail: _,
+    } = attached.as_deref().cloned().unwrap_or_default();
+    let new_attached = new.attached.as_deref().cloned().unwrap_or_default();
+    let sets_variable = given.iter().flat_map(|body| &body.env).any(|(name, value)| env.get(name) != Some(value));
+    let old_upload = upload.as_ref().map(|upload| (&upload.digest, &upload.directory));
+    let new_upload = new.upload.as_ref().map(|upload| (&upload.digest, &upload.directory));
+    let parts = [
+        ("command", *argv != new.argv),
+        ("script", script != new_attached.script),
+        ("items", items != new_attached.items || json_items != new_attached.json_items),
+        ("image", container.image != new.container.image),
+        ("variables", sets_variable || container.env != new.container.env),
+        ("mounts", container.mounts != new.container.mounts),
+        ("upload", old_upload != new_upload),
+        ("inputs", *inputs != new.inputs),
+        ("working directory", *cwd != new.cwd || container.workdir != new.container.workdir),
+        ("persistent directory", *persist != new.persist),
+    ];
+    parts.into_iter().find(|(_, differs)| *differs).map(|(part, _)| part)
 }
 
 /// Builds the new submission from `wanted`, the old job's spec as clients see it.
@@ -236,10 +254,14 @@ fn submission(
         let types: Vec<&str> = submit.gpu_types.iter().map(String::as_str).collect();
         resource_update::renew(&mut env, &submit.spec, &types);
     }
-    submit.body.env = env.into_iter().chain(submit.body.env).collect();
     if !submit.body.container.image.is_empty() {
-        submit.body.container.env = body.container.env.into_iter().chain(submit.body.container.env).collect();
+        for (name, old_value) in body.container.env {
+            // It overrides the plain variables, so it must follow a new value among those.
+            let value = submit.body.env.get(&name).cloned().unwrap_or(old_value);
+            submit.body.container.env.entry(name).or_insert(value);
+        }
     }
+    submit.body.env = env.into_iter().chain(submit.body.env).collect();
     submit.spec.terms.get_or_insert_default().again_of = again_of;
     Ok(submit)
 }

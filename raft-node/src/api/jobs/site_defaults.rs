@@ -46,7 +46,7 @@ pub(in crate::api) fn validate(api: &Api, state: &State) -> Result<(), Status> {
 /// Whether the defaults differ in what a job's processes see. Whoever sets those can run code as any user, through a
 /// variable such as `BASH_ENV` or a mount over a program.
 pub(in crate::api) fn changes_what_jobs_run(before: &State, after: &State) -> Result<bool, Status> {
-    const KEYS: [&str; 3] = ["container-env", "env", "mount"];
+    const KEYS: [&str; 2] = ["env", "mount"];
     let sample_job = |state: &State| {
         let mut keys = keys_in(&state.meta.job_defaults.flags);
         keys.retain(|key| KEYS.contains(&key.name));

@@ -18,6 +18,7 @@ impl Api {
             user: _,
             job_id,
             limit_ms,
+            limit_change_ms,
             priority,
             priority_class,
             nice,
@@ -32,6 +33,7 @@ impl Api {
         let mut update = UpdateJob {
             job: JobId(job_id),
             limit_ms,
+            limit_change_ms,
             needs: needs.map(resource_update::read).transpose()?,
             order: NewOrder { priority, class: priority_class, nice: spec::new_nice(nice)? },
             array_limit,

@@ -257,6 +257,7 @@ fn shown(
         record.array().map(of).unwrap_or_default()
     };
     let item = record.element().and_then(|element| seen.body.as_deref()?.attached.as_ref()?.item(element.index));
+    let image_pin = seen.body.as_deref().and_then(|body| body.image_pin.as_deref());
     let managed = state.checkpoints.get(&id).filter(|_| !seen.is_partial);
     let mut warnings = managed.map(|set| checkpoints::view::warnings(state, id, set)).unwrap_or_default();
     let restarted = task.filter(|task| task.attempt > 1 && !seen.is_partial);
@@ -293,6 +294,7 @@ fn shown(
         service: record.service().unwrap_or_default().to_owned(),
         notes: notes::shown(record, state.notes_of(record), seen.is_partial),
         top_by: record.push().map(|push| push.by.clone()).unwrap_or_default(),
+        image_digest: image_pin.map(|pin| pin.digest_or_id().to_owned()).unwrap_or_default(),
         again_of: record.spec.again_of().0,
         lent: record.loan().map(|loan| v1::Lent {
             cluster: loan.cluster.clone(),

@@ -9,6 +9,7 @@ use prost::Message;
 use proto::{error, reason, sought, v1};
 use statemachine::command::{Code, Command, RegisterNode};
 use statemachine::record::History;
+use statemachine::spec::ImagePin;
 use statemachine::{JobId, MachineKey, NodeId, Outcome, Reply, State, Token};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -238,6 +239,25 @@ impl v1::agents_server::Agents for Api {
         self.sync_node_checkpoints(request).await.map(Response::new)
     }
 
+    async fn pin_image(&self, request: Request<v1::PinImageRequest>) -> Result<Response<v1::PinImageReply>, Status> {
+        self.context()?;
+        let machine = CallingMachine::from_request(&request);
+        let v1::PinImageRequest { node_id, token, proposed } = request.into_inner();
+        let (node, token) = (NodeId(node_id), Token(token));
+        self.replica.with_state(|state| machine.check(state, node))?;
+        let mut pin = self.replica.with_state(|state| image_pin(state, node, token))?;
+        if let Some(v1::ImagePin { digest, id }) = proposed
+            && pin.is_none()
+            && self.replica.level() >= 7
+        {
+            let command = Command::PinImage { token, pin: Box::new(ImagePin { digest, id }) };
+            self.commit(None, format!("node {node_id}"), command).await?;
+            // Another node may have come first.
+            pin = self.replica.with_state(|state| image_pin(state, node, token))?;
+        }
+        Ok(Response::new(v1::PinImageReply { pin }))
+    }
+
     async fn seek(&self, request: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {
         let context = self.context()?;
         let machine = CallingMachine::from_request(&request);
@@ -254,6 +274,16 @@ impl v1::agents_server::Agents for Api {
         };
         Ok(Response::new(reply))
     }
+}
+
+/// The pin of an attempt's job. Refused unless the attempt is on this node.
+fn image_pin(state: &State, node: NodeId, token: Token) -> Result<Option<v1::ImagePin>, Status> {
+    let lease = state.leases.get(&token).filter(|lease| lease.value.parts.iter().any(|part| part.node == node));
+    let Some(lease) = lease else {
+        return Err(error::refusal(reason::TOKEN_STALE, format!("token {token} names no live lease of this node")));
+    };
+    let pin = state.body(lease.value.task.job).and_then(|body| body.image_pin.clone());
+    Ok(pin.map(|pin| v1::ImagePin { digest: pin.digest, id: pin.id }))
 }
 
 /// What the nodes of a job need to start it.

@@ -41,7 +41,7 @@ pub(crate) struct Resubmission {
     after: Vec<Dependency>,
     /// Ignore checkpoints. Otherwise unsuccessful jobs get their latest checkpoint in ARES_RESTORE_FROM.
     afresh: bool,
-    /// Refuse the request if there is no checkpoint or persistent directory to resume from.
+    /// Resume even if `after` gives the job other inputs. Refused if there is no checkpoint or persistent directory.
     resume: bool,
 }
 

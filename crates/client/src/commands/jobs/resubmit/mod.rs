@@ -32,11 +32,11 @@ use overrides::Overrides;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. The new job continues from the old one's checkpoint or persistent directory. If you change what it computes, add --resume or --afresh. Only dependencies between jobs that are resubmitted together are kept.
+The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. The new job continues from the old one's checkpoint or persistent directory. If it has one and you change what it computes, you must add --resume or --afresh. Only dependencies between jobs that are resubmitted together are kept.
 
 EXAMPLES:
   ares resubmit 16 --time-limit 8h       # resume job 16 with more time
-  ares resubmit 16 --gpus 8 -e BS=4      # with more GPUs and one variable changed
+  ares resubmit 16 --afresh -e LR=0.01   # start over with one variable changed
   ares resubmit 16 --resume -e EPOCHS=20 # train a finished job for longer
   ares resubmit --failed 17              # rerun the failed tasks of array 17
   ares resubmit --failed 17 --mem 64GiB  # the same, with more memory per process
@@ -375,7 +375,7 @@ async fn submit(
     if parts.is_empty() {
         parts.push(&[]);
     }
-    let (mut new, mut resumes) = (Vec::new(), false);
+    let mut new = Vec::new();
     for (part, ranges) in parts.into_iter().enumerate() {
         let user = user();
         let request_id = match request_id {
@@ -405,7 +405,6 @@ async fn submit(
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
         goes_on(&reply, !ranges.is_empty(), resume).iter().for_each(|message| eprintln!("{message}"));
         print_warning("WARNING", &reply.warning);
-        resumes |= !reply.checkpoints.is_empty();
         if let Some(spec) = &job {
             let warning = infeasible_warning(&reply, spec, &format!("ares cancel {}", reply.job_id));
             warning.iter().for_each(|warning| eprintln!("{warning}"));
@@ -419,14 +418,6 @@ async fn submit(
         new.push(ResubmittedJob { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
     }
     let body = original.spec.and_then(|spec| spec.body).unwrap_or_default();
-    let has_succeeded = original.result.is_some_and(|result| result.outcome == JobState::Succeeded);
-    let starts_over = job.is_some() && has_succeeded && !body.persist.is_empty() && !resumes;
-    if starts_over && !afresh && !overrides.has("input") {
-        eprintln!(
-            "Warning: it starts from the beginning, since job {job_id} had finished its work. Use --resume to continue \
-             from its files, or --afresh to say that you mean this."
-        );
-    }
     if !overrides.has("upload") && body.upload.is_some() {
         eprintln!("It reuses the old upload of your files; --upload sends a new one.");
     }
@@ -457,16 +448,7 @@ fn goes_on(reply: &v1::SubmitJobReply, is_array: bool, is_requested: bool) -> Op
         1 => format!("Task {index} resumes from its checkpoint ({path})"),
         count => format!("{count} tasks resume from their checkpoints, such as task {index} ({path})"),
     };
-    Some(match (is_requested, reply.changes_work) {
-        (true, _) => format!("{what}."),
-        (false, false) => format!("{what}; --afresh starts from the beginning."),
-        (false, true) => format!(
-            "{what}.\nWarning: you changed what the job computes, but saved settings, such as a learning rate, may \
-             override that. Use --afresh to start from the beginning (after ares cancel {}), or --resume to say that \
-             you mean this.",
-            reply.job_id
-        ),
-    })
+    Some(if is_requested { format!("{what}.") } else { format!("{what}; --afresh starts from the beginning.") })
 }
 
 #[cfg(test)]
