@@ -349,6 +349,10 @@ impl Agents for Leader {
         Err(Status::unimplemented("like release 0.5.0"))
     }
 
+    async fn pin_image(&self, _: Request<v1::PinImageRequest>) -> Result<Response<v1::PinImageReply>, Status> {
+        Err(Status::unimplemented("like release 0.6.0"))
+    }
+
     async fn seek(&self, _: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {
         Ok(Response::new(v1::SeekReply { elsewhere: self.state().elsewhere, later: false }))
     }

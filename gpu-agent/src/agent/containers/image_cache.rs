@@ -44,6 +44,11 @@ impl ImageCache {
         self.save();
     }
 
+    /// Whether this agent pulled the image.
+    pub fn has(&self, image: &str) -> bool {
+        self.known.contains_key(image)
+    }
+
     pub fn used(&mut self, image: &str, now_ms: u64) {
         if let Some(known) = self.known.get_mut(image) {
             known.used_ms = now_ms;

@@ -3,6 +3,7 @@
 
 mod image_cache;
 mod pause;
+mod pinning;
 mod pull_errors;
 mod runtime_commands;
 mod status;
@@ -15,7 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
-use proto::v1;
+use proto::{Client, v1};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, watch};
 
@@ -94,6 +96,8 @@ pub struct Containers(Arc<Shared>);
 struct Shared {
     setup: Setup,
     events: UnboundedSender<Event>,
+    client: Client,
+    runtime: Handle,
     doubted: Notify,
     /// Never held for long, because the event loop locks it.
     state: Mutex<State>,
@@ -142,13 +146,13 @@ fn locks_in(dir: &Path) -> impl Iterator<Item = u64> {
 }
 
 impl Containers {
-    pub fn new(setup: Setup, events: UnboundedSender<Event>) -> Self {
+    pub fn new(setup: Setup, events: UnboundedSender<Event>, client: Client, runtime: Handle) -> Self {
         let images = Mutex::new(ImageCache::open(&setup.site.dir));
         let previous = EngineStatus::load(&setup.site.dir).engine();
         let advertised = previous.filter(|kind| setup.programs.allow(*kind, setup.site.is_root));
         let state = Mutex::new(State { advertised, ..State::default() });
         let (doubted, trial) = (Notify::new(), Mutex::new(()));
-        Self(Arc::new(Shared { setup, events, doubted, state, images, trial }))
+        Self(Arc::new(Shared { setup, events, client, runtime, doubted, state, images, trial }))
     }
 
     /// The engine for the node's label.
@@ -165,12 +169,13 @@ impl Containers {
     }
 
     /// Creates an attempt's container, and reports progress as events.
-    pub fn make(&self, token: u64, body: v1::JobBody) {
+    pub fn make(&self, token: u64, node_id: u32, body: v1::JobBody) {
         let image = proto::image::pullable(&body.image);
         self.state().held.insert(token, image.clone());
         let containers = self.clone();
         let started = in_thread(move || {
-            let container = containers.made(token, &image, &body).map_or_else(Container::Failed, Container::Made);
+            let container =
+                containers.made(token, node_id, &image, &body).map_or_else(Container::Failed, Container::Made);
             if containers.wants(token) {
                 containers.tell(token, container);
             } else {
@@ -354,7 +359,7 @@ impl Containers {
         self.state().locks.remove(&token);
     }
 
-    fn made(&self, token: u64, image: &str, body: &v1::JobBody) -> Result<ContainerRoot, Failure> {
+    fn made(&self, token: u64, node_id: u32, image: &str, body: &v1::JobBody) -> Result<ContainerRoot, Failure> {
         // A replica of an earlier release may have accepted it.
         if let Some(why) = proto::image::fault(&body.image) {
             return Err(Failure { node_fault: false, is_permanent: true, why: format!("image: {why}") });
@@ -362,8 +367,13 @@ impl Containers {
         self.await_first_probe(token);
         let program = self.state().program.clone();
         let program = program.ok_or_else(|| Failure::node_fault("this node cannot run containers".into()))?;
-        self.fetch(&*program, token, image)?;
-        let held = self.hold(&*program, token, image, &self.shown(body)).and_then(root);
+        let version = if image.contains('@') {
+            self.fetch(&*program, token, image)?;
+            image.to_owned()
+        } else {
+            self.fetch_pinned(&*program, token, node_id, image)?
+        };
+        let held = self.hold(&*program, token, &version, &self.shown(body)).and_then(root);
         held.map_err(|stderr| {
             self.end(token);
             let is_node_fault = self.try_out(&*program).is_err();
@@ -377,17 +387,30 @@ impl Containers {
 
     /// Returns once the image is here.
     fn fetch(&self, program: &dyn ContainerRuntime, token: u64, image: &str) -> Result<(), Failure> {
-        let turn = self.state().turns.entry(image.to_owned()).or_default().clone();
+        self.keep_for(token, image);
+        let turn = self.turn(image);
         let _turn = self.await_turn(&turn, token)?;
         if program.bytes(image).is_some() {
             self.images().used(image, wall_ms());
             return Ok(());
         }
+        self.pull(program, token, image)
+    }
+
+    /// Notes the name under which an attempt needs its image, which keeps the image and its pull from being dropped.
+    fn keep_for(&self, token: u64, image: &str) {
+        if let Some(held) = self.state().held.get_mut(&token) {
+            image.clone_into(held);
+        }
+    }
+
+    /// Pulls an image that is not here. The caller holds its turn.
+    fn pull(&self, program: &dyn ContainerRuntime, token: u64, image: &str) -> Result<(), Failure> {
         self.tell(token, Container::Fetching);
         self.make_room(program);
         // Record the image before the pull, in case the agent exits meanwhile.
         self.images().fetched(image, 0, wall_ms());
-        let fetched = self.fetch_patiently(program, image);
+        let fetched = self.retry_patiently(image, |is_wanted| program.fetch(image, is_wanted));
         let Some(bytes) = program.bytes(image) else {
             self.images().removed(image);
             // The engine may take a name that is not in its store for something else.
@@ -395,6 +418,10 @@ impl Containers {
         };
         self.images().fetched(image, bytes, wall_ms());
         fetched
+    }
+
+    fn turn(&self, image: &str) -> Arc<Mutex<()>> {
+        self.state().turns.entry(image.to_owned()).or_default().clone()
     }
 
     fn await_turn<'a>(&self, turn: &'a Mutex<()>, token: u64) -> Result<MutexGuard<'a, ()>, Failure> {
@@ -416,11 +443,19 @@ impl Containers {
         }
     }
 
-    fn fetch_patiently(&self, program: &dyn ContainerRuntime, image: &str) -> Result<(), Failure> {
+    /// Repeats a call to the image's registry after network errors, as long as an attempt needs the image.
+    fn retry_patiently<T>(
+        &self,
+        image: &str,
+        call: impl Fn(&dyn Fn() -> bool) -> Result<T, String>,
+    ) -> Result<T, Failure> {
         let is_wanted = || self.state().held.values().any(|held| held == image);
         let mut waits = PULL_RETRY_DELAYS_SECS.into_iter();
         loop {
-            let Err(stderr) = program.fetch(image, &is_wanted) else { return Ok(()) };
+            let stderr = match call(&is_wanted) {
+                Ok(value) => return Ok(value),
+                Err(stderr) => stderr,
+            };
             let failure = pull_errors::classify(image, &stderr);
             let is_over = failure.node_fault || failure.is_permanent || !is_wanted();
             let Some(wait_s) = waits.next().filter(|_| !is_over) else { return Err(failure) };

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::unistd::{getegid, geteuid, setsid};
+use proto::v1::ImagePin;
 
 use super::pause;
 use super::subprocess::{anonymous_file, clean_command, kill_group, read, run};
@@ -44,10 +45,13 @@ impl RuntimeKind {
 
     /// Whether this node has the program.
     pub fn is_installed(self) -> bool {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&path).any(|dir| dir.join(self.as_str()).is_file())
-            && (self != RuntimeKind::Docker || has_daemon())
+        is_in_path(self.as_str()) && (self != RuntimeKind::Docker || has_daemon())
     }
+}
+
+pub fn is_in_path(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
 /// Whether docker's daemon may be local: the client can also use a remote one.
@@ -90,6 +94,8 @@ pub trait ContainerRuntime: Send + Sync {
     fn kind(&self) -> RuntimeKind;
     /// Size of an image; `None` = it is not here.
     fn bytes(&self, image: &str) -> Option<u64>;
+    /// The version that a tag stands for: for an engine in its store, and for Apptainer in the registry.
+    fn identify(&self, image: &str) -> Result<ImagePin, String>;
     /// Pulls an image, and aborts once `is_wanted` returns false.
     fn fetch(&self, image: &str, is_wanted: &dyn Fn() -> bool) -> Result<(), String>;
     fn remove(&self, image: &str) -> Result<(), String>;
@@ -181,6 +187,13 @@ impl ContainerRuntime for Engine {
         ask(self.call().args(["image", "inspect", "--format={{.Size}}", image])).ok()?.parse().ok()
     }
 
+    fn identify(&self, image: &str) -> Result<ImagePin, String> {
+        // Podman's `RepoDigests` mix those of an index with those of one platform's image.
+        let digests = if self.is_docker { "{{range .RepoDigests}} {{.}}{{end}}" } else { " {{.Digest}}" };
+        let format = "--format={{.Id}}".to_owned() + digests;
+        Ok(parse_identity(image, &ask(self.call().args(["image", "inspect", &format, image]))?))
+    }
+
     fn fetch(&self, image: &str, is_wanted: &dyn Fn() -> bool) -> Result<(), String> {
         // Podman would read the registry in `dir:5000/a` as a transport and a local path.
         let source = if self.is_docker { image.to_owned() } else { format!("docker://{image}") };
@@ -256,6 +269,27 @@ impl ContainerRuntime for Engine {
     }
 }
 
+/// Reads an image's ID and then its digests, each of which may follow a repository and `@`.
+fn parse_identity(image: &str, text: &str) -> ImagePin {
+    let mut words = text.split_whitespace();
+    let id = format!("sha256:{}", words.next().unwrap_or_default().trim_start_matches("sha256:"));
+    // Podman gives a digest even to an image that no registry has.
+    if image.starts_with("localhost/") {
+        return ImagePin { digest: String::new(), id };
+    }
+    let digest = words.find_map(|word| match word.split_once('@') {
+        Some((name, digest)) if proto::image::full(name) == repository(image) => Some(digest),
+        Some(_) => None,
+        None => Some(word),
+    });
+    ImagePin { digest: digest.unwrap_or_default().to_owned(), id }
+}
+
+/// A name without its tag.
+pub fn repository(image: &str) -> &str {
+    image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(image, |(repository, _)| repository)
+}
+
 /// Apptainer has no daemon and no container list: a container is just its process.
 struct Apptainer {
     site: RuntimeContext,
@@ -286,6 +320,17 @@ impl ContainerRuntime for Apptainer {
 
     fn bytes(&self, image: &str) -> Option<u64> {
         fs::metadata(self.file(image)).ok().map(|file| file.len())
+    }
+
+    /// A SIF file does not record its source's digest, and differs with each conversion.
+    fn identify(&self, image: &str) -> Result<ImagePin, String> {
+        let mut command = clean_command("skopeo");
+        command.args(["inspect", "--no-tags", "--format={{.Digest}}"]);
+        let logins = std::env::home_dir().map(|home| home.join(".apptainer/docker-config.json"));
+        if let Some(logins) = logins.filter(|file| file.exists()) {
+            command.arg("--authfile").arg(logins);
+        }
+        Ok(ImagePin { digest: ask(command.arg(format!("docker://{image}")))?, id: String::new() })
     }
 
     fn fetch(&self, image: &str, is_wanted: &dyn Fn() -> bool) -> Result<(), String> {
@@ -397,6 +442,18 @@ mod tests {
         let file = |image: &str| apptainer.file(image).display().to_string();
         assert_eq!(file("docker.io/library/debian:12"), "/d/docker.io+library+debian:12.sif");
         assert_eq!(file("/d/empty"), "/d/empty");
+    }
+
+    #[test]
+    fn an_images_digest_is_that_of_its_own_repository() {
+        for (image, text, digest) in [
+            ("r.example:5000/a:1", "1e sha256:0f", "sha256:0f"),
+            ("docker.io/library/debian", "sha256:1e mirror.example/debian@sha256:2d debian@sha256:0f", "sha256:0f"),
+            ("docker.io/library/built:1", "sha256:1e", ""),
+            ("localhost/built:1", "1e sha256:0f", ""),
+        ] {
+            assert_eq!(parse_identity(image, text), ImagePin { digest: digest.into(), id: "sha256:1e".into() });
+        }
     }
 
     #[test]

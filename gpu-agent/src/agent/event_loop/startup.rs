@@ -186,6 +186,8 @@ impl Agent {
         let containers = Containers::new(
             containers_of(&options, &identity, &attempts, &hardware, namespace),
             senders.events.clone(),
+            client.clone(),
+            lane.handle.clone(),
         );
         let trees = Trees::new(attempts.clone(), client.clone(), accounts.clone(), lane.handle.clone());
         let managed = Checkpoints::start(

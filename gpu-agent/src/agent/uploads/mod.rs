@@ -148,7 +148,7 @@ impl Uploads {
         containers: Containers,
     ) {
         if !is_staged(&body) && !restores {
-            return containers.make(token, body);
+            return containers.make(token, node_id, body);
         }
         let (cancel, cancelled) = oneshot::channel();
         self.wanted().insert(token, cancel);
@@ -176,7 +176,7 @@ impl Uploads {
                 None => {}
                 Some(Err(failure)) => report(Container::Failed(failure)),
                 Some(Ok(())) if body.image.is_empty() => report(Container::Unneeded),
-                Some(Ok(())) => containers.make(token, body),
+                Some(Ok(())) => containers.make(token, node_id, body),
             }
         });
     }
