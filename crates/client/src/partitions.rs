@@ -142,7 +142,7 @@ pub fn moved(
         needs.constraint = Some(within(&former.unwrap_or_default(), &own));
         return Ok(());
     }
-    let limit_ms = request.limit_ms.unwrap_or(job.limit_ms);
+    let limit_ms = request.limit_ms.unwrap_or(job.limit_ms.saturating_add_signed(request.limit_change_ms));
     let (constraint, bounded_ms) = bounded(&chosen(all, named)?, &own, limit_ms, job.kill_grace_ms)?;
     needs.constraint = Some(constraint);
     needs.labels.insert(LABEL.to_owned(), Some(named.join(",")).filter(|names| names != MAIN).unwrap_or_default());

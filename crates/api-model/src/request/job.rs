@@ -401,12 +401,9 @@ pub struct JobRequest {
     #[arg(long, default_value = "", hide_default_value = true, value_name = "DIR", help_heading = CONTAINER)]
     #[schemars(description = "Working directory in the container; defaults to directory")]
     pub workdir: String,
-    /// Set an environment variable, overriding the image's value (which --env does not)
-    #[arg(long, value_name = "NAME=VALUE", help_heading = CONTAINER)]
-    #[serde(deserialize_with = "json::input_entries")]
-    #[schemars(with = "HashMap<String, String>")]
-    #[schemars(description = "Variables that override the image's, which in turn override env")]
-    pub container_env: Vec<Input<(String, String)>>,
+    /// The names in `env` that were only copied from the caller's environment. The image's values override these, and no others
+    #[arg(skip)]
+    pub exported: Vec<String>,
     /// Run in a partner cluster if the job would start much sooner; sends its command, environment and upload
     #[arg(long, conflicts_with_all = ["cluster", "region"], help_heading = CLUSTERS)]
     pub anywhere: bool,
@@ -599,7 +596,7 @@ impl JobRequest {
             image,
             mount,
             workdir,
-            container_env,
+            exported,
             anywhere: _,
             cluster,
             region,
@@ -668,9 +665,15 @@ impl JobRequest {
             mode => mode,
         };
         let warning = signal.value();
+        let env: HashMap<String, String> = env.into_iter().map(Input::value).collect();
+        let mut container_env = HashMap::new();
+        if !image.is_empty() {
+            container_env.clone_from(&env);
+            container_env.retain(|name, _| !exported.contains(name));
+        }
         let body = v1::Body {
             argv: command,
-            env: env.into_iter().map(Input::value).collect(),
+            env,
             cwd: chdir,
             cwd_inode,
             input: false,
@@ -687,7 +690,7 @@ impl JobRequest {
             mounts: mount.into_iter().map(|mount| mount.value().into()).collect(),
             workdir,
             persist: persist.unwrap_or_default(),
-            container_env: container_env.into_iter().map(Input::value).collect(),
+            container_env,
             attached: (attached != v1::Attached::default()).then_some(attached),
             inputs: input.into_iter().map(|input| input.value().into()).collect(),
             upload: upload.filter(|digest| !digest.is_empty()).map(|digest| v1::Upload {

@@ -208,7 +208,7 @@ impl NeedsLevel for v1::UpdateJobRequest {
     #[rustfmt::skip]
     fn level_requirements(&self) -> Vec<LevelRequirement> {
         let Self {
-            needs, name, option_names, tasks, top,
+            needs, name, option_names, tasks, top, limit_change_ms,
             // As old as the request.
             request_id: _, job_id: _, user: _, limit_ms: _, priority: _, priority_class: _, nice: _, array_limit: _,
             // It applies only with option_names.
@@ -227,6 +227,7 @@ impl NeedsLevel for v1::UpdateJobRequest {
             (4, "--after ready:ID", "after", names_server),
             (6, "--top", "top", top.is_some()),
             (6, "NumTasks", "tasks", tasks.is_some()),
+            (7, "a time limit with + or -", "limit_change_ms", *limit_change_ms != 0),
         ];
         rows.extend(option_names.iter().filter_map(|name| update::option(name)).map(|it| (6, it.flag, it.key, true)));
         of_set_fields(&rows)
@@ -237,10 +238,14 @@ impl NeedsLevel for v1::SetReservationRequest {
     #[rustfmt::skip]
     fn level_requirements(&self) -> Vec<LevelRequirement> {
         let Self {
+            duration_change_ms,
             // As old as the request.
             request_id: _, name: _, maintenance: _, tenants: _, users: _, nodes: _, start_unix_ms: _, duration_ms: _,
             requeue: _, reason: _,
         } = self;
-        of_set_fields(&[(6, "ares reservation set", "changing a reservation", true)])
+        of_set_fields(&[
+            (6, "ares reservation set", "changing a reservation", true),
+            (7, "a duration with + or -", "duration_change_ms", *duration_change_ms != 0),
+        ])
     }
 }

@@ -73,9 +73,8 @@ pub const KEYS: &[Key] = &[
         |job, site| replace(&mut job.retry.mult_milli, &site.retry.mult_milli, &[0, MULTIPLIER_MILLI])),
     Key::new("retry-on", &["retry_on"], always, |job, site| fill(&mut job.retry.on_exit, &site.retry.on_exit)),
     Key::new("gpu-ids", &["gpu_ids"], always, |job, site| fill(&mut job.body.gpu_indexes, &site.body.gpu_indexes)),
-    Key::new("env", &[], always, |job, site| merge(&mut job.body.env, &site.body.env)),
+    Key::new("env", &[], always, merge_env),
     Key::new("label", &[], always, |job, site| merge(&mut job.spec.labels, &site.spec.labels)),
-    Key::new("container-env", &[], has_image, |job, site| merge(&mut job.body.container_env, &site.body.container_env)),
     Key::new("mount", &["mount", "mounts"], has_image, |job, site| fill(&mut job.body.mounts, &site.body.mounts)),
     Key::new("mail-type", &["mail_type", "mail_types"], always,
         |job, site| fill(&mut job.attached.mail_types, &site.attached.mail_types)),
@@ -92,7 +91,8 @@ pub fn explicit_options(is_set: &dyn Fn(&str) -> bool) -> Vec<String> {
 /// The keys that flags such as `--mem=4G` set.
 pub fn keys_in(flags: &[String]) -> Vec<&'static Key> {
     let names = || flags.iter().filter_map(|flag| flag.strip_prefix("--")?.split('=').next());
-    KEYS.iter().filter(|key| names().any(|name| name == key.name)).collect()
+    // Defaults that 0.6.0 stored may have `--container-env`.
+    KEYS.iter().filter(|key| names().any(|name| name.trim_start_matches("container-") == key.name)).collect()
 }
 
 /// Copies the values of `keys` from `site` into `job`, where it has none of its own.
@@ -161,6 +161,17 @@ fn merge(own: &mut HashMap<String, String>, site: &HashMap<String, String>) {
     for (name, value) in site {
         own.entry(name.clone()).or_insert_with(|| value.clone());
     }
+}
+
+/// Like `--env`, the site's variables override an image's.
+fn merge_env(job: &mut Parts, site: &Parts) {
+    if has_image(job) {
+        let mut added = site.body.env.clone();
+        added.retain(|name, _| !job.body.env.contains_key(name));
+        merge(&mut job.body.container_env, &site.body.container_env);
+        merge(&mut job.body.container_env, &added);
+    }
+    merge(&mut job.body.env, &site.body.env);
 }
 
 fn merge_gpus(job: &mut Parts, site: &Parts) {

@@ -287,7 +287,7 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("image", "--image"),
     ("body.mounts", "--mount"),
     ("body.workdir", "--workdir"),
-    ("body.container_env", "--container-env"),
+    ("body.container_env", "--env"),
     ("begin_wall_ms", "--begin"),
     ("deadline_wall_ms", "--deadline"),
     ("after", "--after"),

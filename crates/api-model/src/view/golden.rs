@@ -130,6 +130,7 @@ fn job() -> v1::Job {
             text: "tasks 5-9 held by operator oscar: fills the disk".into(),
         }],
         top_by: "oscar".into(),
+        image_digest: "sha256:0f".into(),
         removals: vec![v1::FileRemoval {
             paths: vec!["c/6".into()],
             user: "ann".into(),

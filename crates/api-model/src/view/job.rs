@@ -164,6 +164,8 @@ pub struct Job {
     pub exclude: Vec<String>,
     /// The container image.
     pub image: Option<String>,
+    /// The version of the image's tag that all nodes and attempts run: its digest, or the ID of a local image.
+    pub image_digest: Option<String>,
     /// Node paths mounted in the container.
     pub mounts: Vec<Mount>,
     /// Working directory in the container.
@@ -397,6 +399,7 @@ impl Job {
             nodelist,
             exclude,
             image: non_empty(&image),
+            image_digest: non_empty(&job.image_digest),
             mounts: mounts.iter().map(Mount::new).collect(),
             workdir: non_empty(&workdir),
             inputs: inputs

@@ -252,6 +252,7 @@ impl JobArgs {
         (request.chdir, request.cwd_inode) = directory::resolve(&request.chdir, &request.command, self.start(start)?)?;
         files::resolve_paths(&mut request)?;
         request.env = self.environment(&request.chdir)?;
+        request.exported = self.exported_names(&request.env)?;
         request.signal.parse_optional(|text| parse_warning(text, self.request.time_limit.text()).map(Some))?;
         container::resolve(&mut request)?;
         request.begin.parse(|text| unix_ms("--begin", text))?;
@@ -310,6 +311,21 @@ impl JobArgs {
             }
         }
         Ok(env.into_iter().map(Input::Value).collect())
+    }
+
+    /// The names in the job's environment to which its user has not given a value.
+    fn exported_names(&self, env: &[Input<(String, String)>]) -> Result<Vec<String>, Failure> {
+        let flags = environment::parse_env_flags(&texts(&self.request.env))?;
+        let mut names = Vec::new();
+        for variable in env {
+            if let Input::Value((name, _)) = variable
+                && !flags.contains_key(name)
+                && !self.file_env.contains_key(name)
+            {
+                names.push(name.clone());
+            }
+        }
+        Ok(names)
     }
 
     fn check_types(&self) -> Result<(), Failure> {

@@ -2,7 +2,6 @@
 
 use api_model::request::{JobRequest, Mount};
 
-use super::flags::parse_pairs;
 use crate::exit::Failure;
 
 /// The image's name without the scheme that other tools put before it; empty for none.
@@ -12,9 +11,7 @@ pub(super) fn image(request: &JobRequest) -> &str {
 
 pub(super) fn resolve(request: &mut JobRequest) -> Result<(), Failure> {
     request.image = image(request).to_owned();
-    request.mount.iter_mut().try_for_each(|mount| mount.parse(parse_mount))?;
-    request.container_env = parse_pairs("--container-env", &request.container_env)?;
-    Ok(())
+    request.mount.iter_mut().try_for_each(|mount| mount.parse(parse_mount))
 }
 
 /// `/data`, `/data:ro`, `data:/d`, `/data:/d:ro`. A relative source is one from here.

@@ -68,6 +68,7 @@ pub fn without(job: &v1::Job) -> Option<String> {
     let reserved = [proto::restore::VARIABLE, proto::umask::VARIABLE];
     let mut names: Vec<&str> = all.filter(|name| !is_activated(name) && !reserved.contains(name)).collect();
     names.sort_unstable();
+    names.dedup();
     let more = names.len().saturating_sub(MAX_SHOWN);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     names.truncate(MAX_SHOWN);

@@ -18,7 +18,7 @@ use crate::job::definitions;
 const ARES: &str = "#ARES";
 const SLURM: &str = "#SBATCH";
 /// Options that accumulate across all sources.
-pub const ADDED: [&str; 3] = ["env", "label", "container-env"];
+pub const ADDED: [&str; 2] = ["env", "label"];
 /// Options of which each one counts in the file that says them last.
 const REPEATED: [&str; 4] = ["device", "mount", "env-file", "input"];
 

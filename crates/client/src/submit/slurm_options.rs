@@ -55,7 +55,7 @@ const SAME: [(&str, &str, &str); 41] = [
     ("--container-image", "", "--image"),
     ("--container-mounts", "", "--mount"),
     ("--container-workdir", "", "--workdir"),
-    ("--container-env", "", "--container-env"),
+    ("--container-env", "", "--env"),
 ];
 /// Options that are accepted and have no effect. docs/reference/slurm.md lists them.
 const QUIET: [(&str, &str); 29] = [

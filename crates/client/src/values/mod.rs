@@ -1,5 +1,6 @@
 //! Values as users type them, for the options of any command: durations, times, sizes, nodes, and names with values.
 
+mod change;
 mod duration;
 mod nodes;
 mod share;
@@ -10,6 +11,7 @@ use std::collections::HashMap;
 
 use crate::exit::Failure;
 
+pub use change::change_ms;
 pub use duration::{duration_ms, duration_or_none_ms, lease_ms, of_slurm, optional_ms, stall_timeout_ms, with_unit_ms};
 pub use nodes::{node_names, single_node};
 pub use share::{percent, share_ppm};

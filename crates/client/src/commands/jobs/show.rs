@@ -268,6 +268,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     line("Persist", &body.persist);
     line("Probe", &body.ready);
     line("Image", &image);
+    line("  digest", &job.image_digest);
     line("  shows", &body.mounts.iter().map(format_mount).collect::<Vec<_>>().join(", "));
     line("  begins in", &body.workdir);
     line("Hidden", &hidden(job));

@@ -12,17 +12,17 @@ use vocabulary::Cause;
 use crate::connect::calls::{known, read_mode};
 use crate::connect::feature_level::require_level_of;
 use crate::connect::{client, run_time, runtime, user};
-use crate::exit::{CONFLICT, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::job::changes::NewOptions;
 use crate::job::submission::explain_refusal;
 use crate::messages::accepted::print_warning;
 use crate::messages::resources::{describe_shape, each_rank};
-use crate::output::humanize::{counted, limited, span, spelled};
+use crate::output::humanize::{counted, limited, span};
 use crate::output::{self, Format};
 use crate::requirements::Needs;
 use crate::selectors::{JobRef, Jobs, Target, bulk, instead};
-use crate::values::{pairs, with_unit_ms};
+use crate::values::{change_ms, pairs, with_unit_ms};
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("state", |state| state.short(None)))]
@@ -58,10 +58,9 @@ const SELECTORS: &str = "--name, --label, --tenant and --nodelist select jobs; -
 
 #[derive(Debug, Default, PartialEq, clap::Args)]
 struct Changes {
-    /// Maximum run time per attempt, measured from its start, such as 90s, 30m or 4h, or `none`; +30m extends the
-    /// current limit. For an array, applies to tasks that have not started. Agents of release 0.1.0 still stop a
-    /// running attempt at the old limit, and the job then restarts
-    #[arg(long, short = 't', value_name = "TIME")]
+    /// Maximum run time per attempt, measured from its start, such as 90s, 30m or 4h, or `none`; +30m and -30m change
+    /// the current limit. For an array, applies to tasks that have not started
+    #[arg(long, short = 't', value_name = "TIME", allow_hyphen_values = true)]
     time_limit: Option<String>,
     /// Job priority; higher values are scheduled first
     #[arg(long, short = 'p', allow_negative_numbers = true, value_name = "N")]
@@ -98,32 +97,23 @@ fn array_limit(text: &str) -> Result<u32, &'static str> {
     }
 }
 
-/// The wanted limit in ms; 0 = none.
+/// The wanted limit in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Limit {
+    /// 0 = none.
     To(u64),
-    /// An extension of the current limit.
-    More(u64),
+    /// The cluster adds this to the current limit.
+    By(i64),
 }
 
 impl Limit {
     fn parse(text: &str) -> Result<Self, Failure> {
-        match text.strip_prefix('+') {
-            _ if text == "none" => Ok(Limit::To(0)),
-            Some(more) => with_unit_ms("--time-limit", more).map(Limit::More),
-            None => with_unit_ms("--time-limit", text).map(Limit::To),
+        if text == "none" {
+            return Ok(Limit::To(0));
         }
-    }
-
-    /// The limit of a job that has `present_ms`.
-    fn of(self, name: JobRef, present_ms: u64) -> Result<u64, Failure> {
-        match self {
-            Limit::To(limit_ms) => Ok(limit_ms),
-            Limit::More(more_ms) if present_ms == 0 => {
-                Err(Failure::new(CONFLICT, format!("job {name} has no time limit to extend by {}", spelled(more_ms)))
-                    .advise("to set a limit, use for example -t 4h"))
-            }
-            Limit::More(more_ms) => Ok(present_ms.saturating_add(more_ms)),
+        match change_ms(text, |amount| with_unit_ms("--time-limit", amount))? {
+            Some(change_ms) => Ok(Limit::By(change_ms)),
+            None => with_unit_ms("--time-limit", text).map(Limit::To),
         }
     }
 }
@@ -147,7 +137,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     runtime()?.block_on(async {
         let found = args.jobs.find(&client, false).await?;
         found.refuse_home_array(&global)?;
-        let request = common_request(&client, &args).await?;
+        let request = common_request(&client, &args, limit).await?;
         let to = NewValues { limit, changes: &args.to, needs: &args.needs, options: &args.options, request };
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
@@ -174,8 +164,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
     })
 }
 
-/// The request without its job and its time limit, if the cluster's feature level allows it.
-async fn common_request(client: &Client, args: &Args) -> Result<v1::UpdateJobRequest, Failure> {
+/// The request without its job, if the cluster's feature level allows it.
+async fn common_request(client: &Client, args: &Args, limit: Option<Limit>) -> Result<v1::UpdateJobRequest, Failure> {
     let Changes { time_limit: _, priority, priority_class, nice, top, array_limit, set_name, set_label } = &args.to;
     let mut request = v1::UpdateJobRequest {
         user: user(),
@@ -188,6 +178,11 @@ async fn common_request(client: &Client, args: &Args) -> Result<v1::UpdateJobReq
         needs: args.needs.read(client).await?,
         ..Default::default()
     };
+    match limit {
+        Some(Limit::To(limit_ms)) => request.limit_ms = Some(limit_ms),
+        Some(Limit::By(change_ms)) => request.limit_change_ms = change_ms,
+        None => {}
+    }
     if !set_label.is_empty() {
         request.needs.get_or_insert_default().labels = pairs("--set-label", set_label, |name| {
             Err(Failure::usage(format!("--set-label {name:?} has no value; use NAME=VALUE")))
@@ -239,16 +234,7 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
         return Err(Failure::usage(format!("{job} is a task, but the limit applies to the whole array")).advise(advice));
     }
     let job_id = job.resolve(client).await?;
-    let present_ms = match to.limit {
-        Some(Limit::More(_)) => {
-            let request = v1::GetJobRequest { job_id, read: read_mode(false) };
-            let now = client.get_job(request).await.map_err(|error| known(error, job_id))?;
-            now.spec.map_or(0, |spec| spec.limit_ms)
-        }
-        _ => 0,
-    };
-    let limit_ms = to.limit.map(|limit| limit.of(job, present_ms)).transpose()?;
-    let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, limit_ms, ..to.request.clone() };
+    let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..to.request.clone() };
     to.needs.bound(client, &mut request).await?;
     let reply = detailed(client.update_job(request)).await.map_err(|error| {
         // With options, a node or a device may be what was not found.
@@ -366,16 +352,15 @@ fn time_limit_message(name: JobRef, job: &v1::Job, ran_ms: Option<i64>) -> Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::exit::CONFLICT;
 
     #[test]
-    fn a_plus_prefix_extends_the_current_time_limit() {
-        let name: JobRef = "7".parse().expect("an id");
-        let of = |text: &str, present_ms| {
-            Limit::parse(text).and_then(|limit| limit.of(name, present_ms)).map_err(|failure| failure.message)
-        };
-        assert_eq!((of("+30m", 3_600_000), of("30m", 3_600_000), of("none", 1)), (Ok(5_400_000), Ok(1_800_000), Ok(0)));
-        assert_eq!(of("+30m", 0), Err("job 7 has no time limit to extend by 30m".to_owned()));
-        assert!(of("+", 1).is_err() && of("+soon", 1).is_err() && of("-30m", 1).is_err());
+    fn a_sign_makes_a_time_limit_relative() {
+        let parsed = ["+30m", "-30m", "30m", "none"].map(|text| Limit::parse(text).ok());
+        assert_eq!(parsed, [Limit::By(1_800_000), Limit::By(-1_800_000), Limit::To(1_800_000), Limit::To(0)].map(Some));
+        for wrong in ["+", "-", "+soon", "+-30m", "--nice", "-30"] {
+            assert!(Limit::parse(wrong).is_err(), "{wrong}");
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::exit::{self, Failure, Outcome};
 use crate::global::Global;
 use crate::output::humanize::counted;
 use crate::output::{self, Format, Row, time};
-use crate::values::{duration_ms, node_names, pairs, unix_ms};
+use crate::values::{change_ms, duration_ms, node_names, pairs, unix_ms};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -103,8 +103,8 @@ struct Set {
     /// Start time, if the reservation has not begun; it keeps its duration
     #[arg(long, value_name = "TIME")]
     start: Option<String>,
-    /// Duration from its start, such as 90m or 2d; +1d extends it
-    #[arg(long, value_name = "TIME")]
+    /// Duration from its start, such as 90m or 2d; +1d extends it, and -1d shortens it
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     duration: Option<String>,
     /// Requeue other jobs on the nodes when the reservation starts, or at once if it has begun
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -231,7 +231,6 @@ fn create(options: Create, global: &Global) -> Outcome {
 
 fn set(options: Set, global: &Global) -> Outcome {
     let access = |names: Vec<String>| v1::Names { names: names.into_iter().filter(|name| !name.is_empty()).collect() };
-    let duration = options.duration.as_deref();
     let has_filter = !options.nodes.gpu_type.is_empty() || !options.nodes.label.is_empty();
     if has_filter && options.nodes.count.is_none() {
         // In `create` that means all matching nodes, whose jobs a stored --requeue would stop at once.
@@ -244,18 +243,18 @@ fn set(options: Set, global: &Global) -> Outcome {
         users: options.users.map(access),
         nodes: options.nodes.read()?,
         start_unix_ms: options.start.as_deref().map(start_ms).transpose()?,
-        duration_ms: duration.map(|text| duration_ms("--duration", text.trim_start_matches('+'))).transpose()?,
         requeue: options.requeue,
         reason: options.reason,
         ..unchanged.clone()
     };
+    if let Some(text) = &options.duration {
+        match change_ms(text, |amount| duration_ms("--duration", amount))? {
+            Some(change_ms) => request.duration_change_ms = change_ms,
+            None => request.duration_ms = Some(duration_ms("--duration", text)?),
+        }
+    }
     if request == unchanged {
         return Err(Failure::usage("no change is given").advise("use an option such as --duration, --nodes or --count"));
-    }
-    if duration.is_some_and(|text| text.starts_with('+')) {
-        let now = find(&request.name, global)?;
-        let present_ms = now.end_unix_ms.abs_diff(now.start_unix_ms);
-        request.duration_ms = request.duration_ms.map(|more_ms| present_ms.saturating_add(more_ms));
     }
     request.request_id = proto::request_id();
     let client = client(global)?;

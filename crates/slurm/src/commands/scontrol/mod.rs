@@ -11,12 +11,12 @@ use client::array::all_indexes;
 use client::connect::feature_level::needs_level;
 use client::connect::follow::Follower;
 use client::connect::{client, refuse_home_array, runtime, user};
-use client::exit::Failure;
 use client::global::Global;
 use client::job::changes::NewOptions;
 use client::partitions;
 use client::requirements::Needs;
 use client::selectors::{JobSelector, Motive, ResolvedJobs, Target, TaskAction};
+use client::values::change_ms;
 use job_runtime::slurm_env::hostlist;
 use proto::error::detailed;
 use proto::{Client, v1};
@@ -377,6 +377,12 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             _ => options.0.push(shared_option(name, value)?),
         }
     }
+    if let Some(text) = &limit {
+        match change_ms(text, |amount| limit_ms("TimeLimit", amount))? {
+            Some(change_ms) => wanted.limit_change_ms = change_ms,
+            None => wanted.limit_ms = Some(limit_ms("TimeLimit", text)?),
+        }
+    }
     let client = client(global)?;
     runtime()?.block_on(async {
         wanted.needs = needs.read(&client).await?;
@@ -394,12 +400,14 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
         for job_id in ids(&client, global, jobs, None).await? {
             let mut started = None;
             let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..wanted.clone() };
-            if let Some(limit) = &limit {
+            if limit.is_some() {
                 let now = lookup::job(&client, job_id).await?.and_then(|job| job.spec).unwrap_or_default();
-                let limit_ms = changed(limit, now.limit_ms)?;
-                request.limit_ms = Some(limit_ms);
+                // As in Slurm, no limit stays none.
+                if now.limit_ms == 0 {
+                    request.limit_change_ms = 0;
+                }
                 if now.array.is_some() {
-                    started = Some((limit, limit_ms, task_limits(&client, job_id).await?));
+                    started = Some(task_limits(&client, job_id).await?);
                 }
             }
             if cpus.is_some() || needs.mem.is_some() {
@@ -418,8 +426,8 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             if !hopeless.is_empty() {
                 eprintln!("scontrol: job {job_id} cannot run on the current nodes and will wait: {hopeless}");
             }
-            if let Some((limit, limit_ms, before)) = started {
-                refusals.extend(limit_started_tasks(&client, job_id, (limit.as_str(), limit_ms), &before).await?);
+            if let Some(before) = started {
+                refusals.extend(limit_started_tasks(&client, job_id, &wanted, &before).await?);
             }
         }
         let what = format!("the time limit of {} started task(s) is unchanged", refusals.len());
@@ -471,24 +479,24 @@ async fn task_limits(client: &Client, array: u64) -> Result<BTreeMap<u64, u64>, 
 }
 
 /// As in Slurm, an array's new limit also applies to its started tasks, which have their own. `before` has theirs from
-/// before the array got `array_ms`. Returns the refusals.
+/// before the array got the `wanted` change. Returns the refusals.
 async fn limit_started_tasks(
     client: &Client,
     array: u64,
-    (limit, array_ms): (&str, u64),
+    wanted: &v1::UpdateJobRequest,
     before: &BTreeMap<u64, u64>,
 ) -> Result<Vec<SlurmError>, SlurmError> {
     let mut refusals = Vec::new();
     for job_id in task_limits(client, array).await?.into_keys() {
-        // A task that has started since may have the new limit already, so `+30` must not count twice.
-        let limit_ms = Some(before.get(&job_id).map_or(Ok(array_ms), |present_ms| changed(limit, *present_ms))?);
-        let request = v1::UpdateJobRequest {
-            request_id: proto::request_id(),
-            job_id,
-            user: user(),
-            limit_ms,
-            ..Default::default()
-        };
+        let mut request =
+            v1::UpdateJobRequest { request_id: proto::request_id(), job_id, user: user(), ..Default::default() };
+        match before.get(&job_id) {
+            _ if wanted.limit_ms.is_some() => request.limit_ms = wanted.limit_ms,
+            Some(0) => continue,
+            Some(_) => request.limit_change_ms = wanted.limit_change_ms,
+            // A task that has started since may have the new limit already, so `+30` must not count twice.
+            None => request.limit_ms = lookup::job(client, array).await?.and_then(|job| Some(job.spec?.limit_ms)),
+        }
         match detailed(client.update_job(request)).await {
             Ok(_) => {}
             Err(failed) if failed.error.reason() == proto::reason::ALREADY_ENDED.name => {}
@@ -526,17 +534,6 @@ fn share(needs: &mut v1::NewNeeds, cpus: Option<(u32, bool)>, shape: &v1::Shape)
     needs.mem_mib_per_rank = needs.mem_mib_per_rank.map(|mib| mib.div_ceil(ranks.into()));
 }
 
-/// Parses a time limit, absolute or relative to `present_ms`. No limit (0) is unaffected by a relative change.
-fn changed(text: &str, present_ms: u64) -> Result<u64, Failure> {
-    let read = |text| limit_ms("TimeLimit", text);
-    match (text.strip_prefix('+'), text.strip_prefix('-')) {
-        (Some(change), _) | (_, Some(change)) if present_ms == 0 => read(change).map(|_| 0),
-        (Some(more), _) => Ok(present_ms.saturating_add(read(more)?)),
-        (_, Some(less)) => Ok(present_ms.saturating_sub(read(less)?).max(1)),
-        _ => read(text),
-    }
-}
-
 fn write_script(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let client = client(global)?;
     let (job_id, script) = runtime()?.block_on(async {
@@ -572,15 +569,5 @@ mod tests {
     #[test]
     fn a_keyword_may_be_abbreviated_down_to_its_minimum_length() {
         assert!(begins("hostname", "hostnames", 5) && !begins("host", "hostnames", 5));
-    }
-
-    #[test]
-    fn a_time_limit_update_may_be_absolute_relative_or_unlimited() {
-        let limit = |text: &str| changed(text, 3_600_000).ok();
-        assert_eq!(
-            [limit("240"), limit("+30"), limit("-30"), limit("UNLIMITED")],
-            [Some(14_400_000), Some(5_400_000), Some(1_800_000), Some(0)]
-        );
-        assert_eq!(limit("soon"), None);
     }
 }

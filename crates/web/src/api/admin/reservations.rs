@@ -111,6 +111,8 @@ pub(super) struct ReservationUpdate {
     /// Counts from the start.
     #[schemars(range(min = 1, max = MAX_RESERVATION_MS))]
     duration_ms: Option<u64>,
+    /// Alternative to duration_ms: added to the present duration, or subtracted if negative. Concurrent changes all count.
+    duration_change_ms: Option<i64>,
     /// No job may use the nodes.
     maintenance: Option<bool>,
     /// Together with users, who may use the reservation. If both are empty, everyone may.
@@ -143,6 +145,7 @@ pub(super) async fn update(
         nodes: selects_nodes.then_some(nodes),
         start_unix_ms: unix_ms(change.start),
         duration_ms: change.duration_ms,
+        duration_change_ms: change.duration_change_ms.unwrap_or(0),
         requeue: change.requeue,
         reason: change.reason.null_as_empty(),
     };

@@ -17,8 +17,8 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::call;
 
-/// Omitted fields are unchanged. A running job accepts only limit_ms, priority, priority_class, nice, array_limit and,
-/// from feature level 3, name and labels.
+/// Omitted fields are unchanged. A running job accepts only its time limit, priority, priority_class, nice, array_limit
+/// and, from feature level 3, name and labels.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(transform = add_submission_fields)]
@@ -28,6 +28,8 @@ pub(super) struct Update {
     /// Measured from the start of each attempt; 0 selects the default.
     #[schemars(range(max = MAX_DURATION_MS))]
     limit_ms: Option<u64>,
+    /// Alternative to limit_ms: added to the present limit, or subtracted if negative. Concurrent changes all count.
+    limit_change_ms: Option<i64>,
     priority: Option<i32>,
     /// Alternative to priority.
     priority_class: Option<String>,
@@ -106,6 +108,7 @@ impl Update {
             option_names,
             name: self.name,
             limit_ms: self.limit_ms,
+            limit_change_ms: self.limit_change_ms.unwrap_or(0),
             priority: self.priority,
             priority_class: self.priority_class,
             nice: self.nice,
