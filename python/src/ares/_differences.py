@@ -73,7 +73,7 @@ def _read_script(file: Path) -> str:
 class _Job:
     def __init__(self, listing: Listing, start: Path, submission: Mapping[str, Any]) -> None:
         self.listing, self.root, self.start = listing, listing.root, start
-        self.env = {**submission.get("env", {}), **submission.get("container_env", {})}
+        self.env = submission.get("env", {})
         command = list(map(str, submission.get("command", [])))
         self.inputs = [*inputs(command, "script" in submission), *shell_inputs(command)]
         scripts = (_read_script(start / it) for it in self.inputs if it.endswith((".py", ".sh")))

@@ -240,7 +240,7 @@ class Job:
 
         `failed` and `cancelled` choose what ended so. Returns the new jobs: none if nothing is chosen, and an array
         for each 64 ranges of indexes. What did not succeed goes on from its newest checkpoint, unless `afresh` is set.
-        With `resume`, it is refused if there is nothing to go on from.
+        If `after` gives it other inputs, that takes `resume`, which is refused if there is nothing to go on from.
         """
         body = _options.fields(
             {"failed": failed, "cancelled": cancelled, "time_limit": time_limit, "mem": mem, "after": list(after)}

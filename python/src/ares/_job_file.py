@@ -169,7 +169,6 @@ FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     **_same(_ms, "kill_grace", "retry_initial", "retry_max", "return_after", suffix="_ms"),
     "checkpoint_signal": ("checkpoint_signal", _signal),
     "cluster": ("clusters", names),
-    "container_env": ("container_env", _pairs),
     "cores": ("cores_per_rank", _integer),
     "data": ("data_mib", lambda value: _amounts(value, _mib, "")),
     "device": ("devices", lambda value: _amounts(value, _integer, "1")),

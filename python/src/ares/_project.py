@@ -65,7 +65,7 @@ class Project:
             merged.pop("persist", None)
         if self.defaults.get("gpus") and not merged.keys() & (GPU_COUNTS | GPU_SHARES):
             warnings.warn(f"nodes overrides gpus in {FILE_NAME}: set gpus_per_node to get GPUs", stacklevel=3)
-        for name in {"env", "labels", "container_env"} & given & self.defaults.keys():
+        for name in {"env", "labels"} & given & self.defaults.keys():
             merged[name] = {**self.defaults[name], **options[name]}
         if self.starts_here and not merged.get("upload") and not merged.get("inputs"):
             merged.setdefault("directory", _current_directory())
@@ -74,8 +74,14 @@ class Project:
         return merged
 
     def export(self, options: dict[str, Any]) -> dict[str, Any]:
-        """Adds the exported variables."""
-        return {**options, "env": {**self.exported, **(options.get("env") or {})}} if self.exported else options
+        """Adds the exported variables, which do not override those of an image."""
+        if not self.exported:
+            return options
+        env = options.get("env") or {}
+        options = {**options, "env": {**self.exported, **env}}
+        if options.get("image"):
+            options["exported"] = sorted(self.exported.keys() - env.keys())
+        return options
 
 
 def find() -> Project:

@@ -47,8 +47,8 @@ class Upload:
             raise AresError("an upload needs feature level 3: see ares cluster level")
         self._transport, self._lock = transport, threading.Lock()
         self._fields: dict[str, str] = {}
-        # The relocated search paths in `env` and `container_env`.
-        self._search_paths: dict[str, dict[str, str]] = {}
+        # The relocated search paths in `env`.
+        self._search_paths: dict[str, str] = {}
         # Bytes that can still be added.
         self.room: int = policy["upload_size_mib"] << 20
         self.root = Path(submission.get("upload", "")).resolve()
@@ -89,15 +89,16 @@ class Upload:
             raise ValueError(f"the job would start in {start}, which is not part of the upload")
         if not submission.get("workdir"):
             _named_files.check(listing, start, list(map(str, submission.get("command", []))), "script" in submission)
-        for field in {"env", "container_env"} & submission.keys():
-            self._search_paths[field] = _relocate_search_paths(listing, start, submission[field])
+        self._search_paths = _relocate_search_paths(listing, start, submission.get("env", {}))
         _differences.warn(listing, start, self._with_search_paths(submission))
         commit = _git.commit(listing.repository) if listing.repository else ""
         self._fields = {"upload_directory": "/".join(start.relative_to(self.root).parts), "git_commit": commit}
         return listing
 
     def _with_search_paths(self, submission: Mapping[str, Any]) -> dict[str, Any]:
-        return {**submission, **{field: {**submission[field], **it} for field, it in self._search_paths.items()}}
+        if not self._search_paths:
+            return dict(submission)
+        return {**submission, "env": {**submission["env"], **self._search_paths}}
 
     def _check_limit(self, weights: Mapping[Path, int], limit: int, show: Callable[[int], str]) -> None:
         if sum(weights.values()) > limit:
