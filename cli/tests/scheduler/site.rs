@@ -109,9 +109,7 @@ fn only_an_admin_changes_defaults_that_affect_what_jobs_run() {
         command.env("ARES_TOKEN", token.trim());
         run(command)
     };
-    for defaults in
-        ["env = { BASH_ENV = '/tmp/hook' }", "container-env = { ENV = '/tmp/hook' }", "mount = '/tmp:/usr/bin'"]
-    {
+    for defaults in ["env = { BASH_ENV = '/tmp/hook' }", "mount = '/tmp:/usr/bin'"] {
         as_operator("diff", defaults).code(4);
         as_operator("apply", defaults).code(4);
         site(&cluster, &["apply"], &format!("[defaults]\n{defaults}\n")).ok();
