@@ -3,24 +3,29 @@
 /// As in DNS.
 const MAX_NAME_BYTES: usize = 255;
 
-/// The names in `gpu[01-04,07],login1`, unless there are more than `limit` or one is too long.
+/// The names in `gpu[01-04,07],login1`, unless there are more than `limit` or one is too long. White space
+/// separates names as commas do.
 pub fn expand(text: &str, limit: usize) -> Option<Vec<String>> {
     let mut names = Vec::new();
-    let mut rest = text;
+    let mut rest = text.trim_start_matches(is_separator);
     while !rest.is_empty() {
         let mut is_inside = false;
         let ends = |c: char| {
             is_inside = if is_inside { c != ']' } else { c == '[' };
-            c == ',' && !is_inside
+            is_separator(c) && !is_inside
         };
         let end = rest.find(ends).unwrap_or(rest.len());
         names.extend(expand_item(&rest[..end], limit)?);
         if names.len() > limit {
             return None;
         }
-        rest = rest[end..].trim_start_matches(',');
+        rest = rest[end..].trim_start_matches(is_separator);
     }
     Some(names)
+}
+
+fn is_separator(c: char) -> bool {
+    c == ',' || c.is_whitespace()
 }
 
 fn expand_item(item: &str, limit: usize) -> Option<Vec<String>> {
@@ -29,7 +34,7 @@ fn expand_item(item: &str, limit: usize) -> Option<Vec<String>> {
     let longest = |names: &[String]| names.iter().map(String::len).max().unwrap_or(0);
     while let Some((before, after)) = rest.split_once('[') {
         let (ranges, behind) = after.split_once(']')?;
-        let numbers: Vec<_> = ranges.split(',').map(numbers).collect::<Option<_>>()?;
+        let numbers: Vec<_> = ranges.split(',').map(str::trim).map(numbers).collect::<Option<_>>()?;
         let numbers: Vec<String> = numbers.into_iter().flatten().take(limit.saturating_add(1)).collect();
         if names.len() * numbers.len() > limit || longest(&names) + before.len() > MAX_NAME_BYTES {
             return None;
@@ -67,6 +72,7 @@ mod tests {
         let names = |text: &str| expand(text, 100).map(|names| names.join(" "));
         assert_eq!(names("gpu[01-03,07],login1").as_deref(), Some("gpu01 gpu02 gpu03 gpu07 login1"));
         assert_eq!(names("r[1-2]n[09-10]x").as_deref(), Some("r1n09x r1n10x r2n09x r2n10x"));
+        assert_eq!(names(" ,a b\tc\r\nd,, n[1, 2]\n").as_deref(), Some("a b c d n1 n2"));
         assert_eq!(names("").as_deref(), Some(""));
         for text in ["n[1-2", "n[2-1]", "n[1-200]", "r[1-20]n[1-20]", "n[a]"] {
             assert_eq!(names(text), None, "{text}");
