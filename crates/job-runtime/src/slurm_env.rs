@@ -6,6 +6,11 @@ use proto::v1;
 
 /// The cluster's name in `SLURM_CLUSTER_NAME`, and as `--clusters` takes it.
 pub const CLUSTER: &str = "ares";
+/// The commands of Slurm that `ares` acts as.
+pub const PROGRAMS: [&str; 15] = [
+    "sbatch", "srun", "salloc", "sbcast", "squeue", "sinfo", "scancel", "scontrol", "sacct", "sacctmgr", "sdiag",
+    "sprio", "sshare", "sstat", "seff",
+];
 
 /// How many tasks fit on each node of a job without a task count. mpirun starts that many ranks.
 pub const TASK_SLOTS: &str = "ARES_TASK_SLOTS";

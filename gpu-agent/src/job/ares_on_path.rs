@@ -1,15 +1,17 @@
 //! Puts `ares` on the PATH of jobs, for commands such as `ares checkpoint done`. The last PATH entry is a directory
-//! with only a link to the agent's binary, so it neither shadows nor exposes other programs.
+//! with only links to the agent's binary, so it neither shadows nor exposes other programs.
 
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use job_runtime::own_binary;
+use job_runtime::{own_binary, slurm_env};
 
 const DIR: &str = "bin";
 const NAME: &str = "ares";
+/// Below the directory, with Slurm's commands. `ares submit` puts it on the PATH of a script with `#SBATCH` lines.
+const SLURM_DIR: &str = "slurm";
 
 /// The directory that holds the link, next to `attempts`.
 pub fn bin_dir(attempts: &Path) -> PathBuf {
@@ -21,11 +23,16 @@ pub fn link(dir: &Path) -> io::Result<()> {
     let program = own_binary::installed_path()?;
     let called = std::env::args_os().next().and_then(|word| as_called(word.as_ref(), &program));
     let (program, link, new) = (called.unwrap_or(program), dir.join(NAME), dir.join(".new"));
-    if fs::read_link(&link).is_ok_and(|target| target == program) {
+    let slurm_dir = dir.join(SLURM_DIR);
+    if fs::read_link(&link).is_ok_and(|target| target == program) && slurm_dir.is_dir() {
         return Ok(());
     }
-    fs::create_dir_all(dir)?;
+    fs::create_dir_all(&slurm_dir)?;
     fs::set_permissions(dir, Permissions::from_mode(0o711))?;
+    fs::set_permissions(&slurm_dir, Permissions::from_mode(0o711))?;
+    for name in slurm_env::PROGRAMS.into_iter().filter(|name| !slurm_dir.join(name).is_symlink()) {
+        symlink(Path::new("..").join(NAME), slurm_dir.join(name))?;
+    }
     let _ = fs::remove_file(&new);
     symlink(program, &new)?;
     fs::rename(new, link)
