@@ -127,10 +127,9 @@ fn main() -> ExitCode {
         }
     };
     exit::report_as_json(matches!(cli.global.requested_format, RequestedFormat::Json | RequestedFormat::Jsonl));
-    if let Err(failure) = cli.command.attach(given.script, given.context) {
+    if let Err(failure) = cli.command.attach(given, &cli.global) {
         return failure.report();
     }
-    given.remarks.iter().for_each(|remark| eprintln!("{remark}"));
     match cli.global.requested_format.format() {
         Some(format) => cli.global.output = format,
         None if cli.command.has_format(cli.global.requested_format) => {}

@@ -10,6 +10,7 @@ use client::exit::Failure;
 use client::lint::corrections;
 use client::output::humanize::quoted;
 use client::selectors::{JobRef, none_named};
+use client::submit::directives::advice_for_removed;
 
 const TERMINAL: &str =
     "use ares run --pty -- bash for a new interactive job, or ares exec --pty JOB -- bash for a shell in a running job";
@@ -368,7 +369,7 @@ fn sentence(theirs: &str) -> Option<&'static str> {
         "--mpi" => "use it with srun in a batch script: ares slurm-links creates sbatch and srun",
         "--parsable" => "omit it: ares submit prints only the job id on stdout",
         "--requeue" => "a job restarts automatically if its node is lost; use --retries N to retry after a failure",
-        _ => return None,
+        _ => return advice_for_removed(theirs.trim_start_matches('-')),
     })
 }
 

@@ -10,7 +10,7 @@ use crate::Cli;
 
 pub const COMMANDS: &str = "checkpoint fence lock get watch bench share join";
 
-const JOB_OPTIONS: &str = "--file --gpu-ids --rank-variables --compat --once --leave-out --open-mode --priority \
+const JOB_OPTIONS: &str = "--file --gpu-ids --rank-variables --open-mode --priority \
                            --retry-initial --retry-multiplier --retry-max --stall-startup --stall-pattern --stall-file \
                            --signal-scope --region --max-price --return-after --data";
 
@@ -155,7 +155,7 @@ mod tests {
     /// A complete command line that uses the spelling.
     fn line(path: &str, word: &str) -> String {
         let operands = match word {
-            "--once" | "share" | "user" | "service" => "",
+            "share" | "user" | "service" => "",
             "checkpoint" => "done out --token 7",
             "fence" => "show model.pt",
             "lock" => "acquire data",
@@ -165,7 +165,6 @@ mod tests {
             "-t" => "failed",
             "--gpu-ids" => "index",
             "--rank-variables" => "off",
-            "--compat" => "slurm",
             "--open-mode" => "append",
             "--signal-scope" => "all",
             _ => "2",
@@ -212,8 +211,8 @@ mod tests {
             let listed = listed(at(&root, path));
             words.split(' ').for_each(|word| assert!(listed.contains(&word.to_owned()), "{path}: {word}"));
         }
-        // A job file cannot contain these two.
-        for option in JOB_OPTIONS.split(' ').filter(|option| !["--file", "--leave-out"].contains(option)) {
+        // A job file cannot contain this one.
+        for option in JOB_OPTIONS.split(' ').filter(|option| *option != "--file") {
             assert!(schema["properties"][option.trim_start_matches('-')].is_object(), "{option}");
         }
     }

@@ -24,9 +24,10 @@ use client::commands::status::{history, open, queue, report, top};
 use client::commands::{bench, federation, services, site, verify};
 use client::exit::{Failure, Outcome};
 use client::global::Global;
-use client::job::FileContext;
 use client::output::RequestedFormat;
 use client::submit::args::{DevArgs, RunArgs, SubmitArgs};
+use client::submit::job_file::ExpandedArgs;
+use client::submit::slurm_traits::SlurmTraits;
 
 use crate::daemon::{agent, backup, dev, doctor, gate, join, server, setup, stop_jobs};
 
@@ -229,11 +230,17 @@ impl Command {
         }
     }
 
-    /// Attaches the script's text (empty for none), and reads a sweep's files.
-    pub fn attach(&mut self, script: String, context: FileContext) -> Result<(), Failure> {
+    /// Attaches the script's text (empty for none), and reads a sweep's files. A script with `#SBATCH` lines replaces the job
+    /// with their translation.
+    pub fn attach(&mut self, given: ExpandedArgs, global: &Global) -> Result<(), Failure> {
         let job = match self {
             Command::Submit(args) => &mut args.job,
-            Command::Run(args) => &mut args.job,
+            Command::Run(args) => {
+                if args.srun {
+                    args.job.slurm = Some(SlurmTraits { whole_nodes: args.srun_exclusive });
+                }
+                &mut args.job
+            }
             Command::Dev(args) => &mut args.job,
             Command::Service(args) => match args.job() {
                 Some(job) => job,
@@ -241,8 +248,12 @@ impl Command {
             },
             _ => return Ok(()),
         };
-        job.context = context;
-        job.attach(script)
+        if let Some(script) = given.slurm {
+            *job = slurm::script_job(script, given.context, global)?;
+            return Ok(());
+        }
+        job.context = given.context;
+        job.attach(given.script)
     }
 
     /// All errors in a service's options that are detectable without starting it.

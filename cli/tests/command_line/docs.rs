@@ -92,8 +92,8 @@ fn every_command_and_topic_has_help() {
     assert_eq!(run(ares(&["help", "scripting"])).ok().out, include_str!("../../../docs/guide/scripting.md"));
     assert!(run(ares(&["submit", "-h"])).ok().shows(&["--gpus"]).out.lines().count() <= 24);
     assert!(!run(ares(&["--help"])).ok().out.contains("\n  lock "));
-    assert!(!flags_in(&run(ares(&["submit", "--once", "--help"])).ok().out).contains(&"--once"));
-    run(ares(&["help", "submit"])).ok().shows(&["--once"]);
+    assert!(!flags_in(&run(ares(&["submit", "--gpu-ids=index", "--help"])).ok().out).contains(&"--gpu-ids"));
+    run(ares(&["help", "submit"])).ok().shows(&["--gpu-ids"]);
     run(ares(&["help", "lock", "run"])).ok().shows(&["Usage: ares lock run"]);
 }
 

@@ -1,11 +1,12 @@
 //! Errors of the Slurm commands, in Slurm's wording where clients match on it.
 
 use client::connect::gate::explain_failure;
-use client::exit::{FAILURE, Failure, TIMED_OUT, UNAVAILABLE};
+use client::exit::{FAILURE, Failure, TIMED_OUT, UNAVAILABLE, USAGE};
 use proto::reason;
 
 const NO_CONTACT: &str = "Unable to contact slurm controller (connect failure)";
 const NO_ANSWER: &str = "Socket timed out on send/recv operation";
+const OWN_PREFIX: &str = "ares: ";
 /// These refusals have the exit code of an outage, but Slurm's clients must not retry them as one.
 const LIMITS: [&str; 4] = [reason::QUOTA.name, reason::QUOTA_PENDING.name, reason::LIMIT.name, reason::STATE_FULL.name];
 
@@ -16,6 +17,9 @@ pub struct SlurmError {
     begin: ErrorPrefix,
     /// Details for users, after the lines that clients parse.
     more: String,
+    /// The exit code and the reason, for when `ares` reports it under its own name.
+    code: u8,
+    reason: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +34,7 @@ enum ErrorPrefix {
 
 impl SlurmError {
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), begin: ErrorPrefix::Error, more: String::new() }
+        Self { text: text.into(), begin: ErrorPrefix::Error, more: String::new(), code: USAGE, reason: String::new() }
     }
 
     /// Without `error:` behind the program's name, as getopt writes.
@@ -67,9 +71,18 @@ impl From<Failure> for SlurmError {
         let theirs = match failure.code {
             UNAVAILABLE if !LIMITS.contains(&failure.reason.as_str()) => NO_CONTACT,
             TIMED_OUT => NO_ANSWER,
-            _ => return Self::new(message),
+            _ => return Self { code: failure.code, reason: failure.reason, ..Self::new(message) },
         };
-        Self { more: format!("ares: {message}"), ..Self::new(theirs) }
+        Self { more: format!("{OWN_PREFIX}{message}"), code: failure.code, reason: failure.reason, ..Self::new(theirs) }
+    }
+}
+
+impl From<SlurmError> for Failure {
+    fn from(error: SlurmError) -> Self {
+        // The further lines of getopt are about sbatch's help.
+        let first_line = error.text.lines().next().unwrap_or_default();
+        let message = error.more.strip_prefix(OWN_PREFIX).unwrap_or(first_line);
+        Self { reason: error.reason, ..Self::new(error.code, message) }
     }
 }
 

@@ -31,4 +31,4 @@ mod steps;
 mod submit;
 mod sync;
 
-pub use commands::{Args as LinksArgs, main, run as create_links};
+pub use commands::{Args as LinksArgs, main, run as create_links, script_job};

@@ -246,7 +246,9 @@ mod tests {
         has("queue --state ", "running");
         has("queue -t running,p", "running,pending");
         assert!(!words("").iter().any(|word| word == "complete" || word == "man"), "they are hidden");
-        for (line, less_common) in [("", "share"), ("submit --", "--once"), ("backup ", "save"), ("config ", "start")] {
+        for (line, less_common) in
+            [("", "share"), ("submit --", "--gpu-ids"), ("backup ", "save"), ("config ", "start")]
+        {
             assert!(!words(line).iter().any(|word| word == less_common), "{line}");
         }
         assert_eq!(words("submit --name "), Vec::<String>::new());

@@ -99,11 +99,6 @@ pub struct JobRequest {
     #[serde(rename = "mem_mib_per_rank")]
     #[schemars(description = "Memory per rank, including child processes; above it, the largest process is killed")]
     pub mem: Input<u64>,
-    /// Run the command only on the first node, like a batch script; the other nodes stay allocated for the steps it
-    /// launches
-    #[arg(long, help_heading = MACHINES)]
-    #[serde(skip)]
-    pub once: bool,
     /// How CUDA_VISIBLE_DEVICES identifies GPUs; use `index` for programs that do not support UUIDs
     #[arg(long, default_value = "uuid", value_name = "uuid|index", value_parser = GPU_IDS, help_heading = MACHINES)]
     #[arg(hide_possible_values = true)]
@@ -306,10 +301,6 @@ pub struct JobRequest {
     #[arg(long, value_name = "none|all|NAMES")]
     #[serde(skip)]
     pub export: Option<String>,
-    /// Also set Slurm's environment variables, such as SLURM_JOB_ID and SLURM_PROCID
-    #[arg(long, value_name = "slurm", value_parser = ["slurm"], hide_possible_values = true)]
-    #[serde(skip)]
-    pub compat: Option<String>,
     /// Working directory, absolute or relative to the current one [default: the current directory after `ares init`;
     /// otherwise usually a new directory on the node]
     #[arg(long, short = 'D', default_value = "", hide_default_value = true, value_name = "DIR")]
@@ -359,10 +350,6 @@ pub struct JobRequest {
     #[arg(long, help_heading = FILES)]
     #[serde(skip)]
     pub no_project: bool,
-    /// Unsupported #SBATCH options to ignore in the script, such as partition,exclusive
-    #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = FILES)]
-    #[serde(skip)]
-    pub leave_out: Vec<String>,
     /// Run one task per line of this file; the line is appended to the command as arguments and passed in
     /// ARES_TASK_ITEM
     #[arg(long, value_name = "FILE", help_heading = FILES)]
@@ -535,7 +522,6 @@ impl JobRequest {
             mix_types,
             cores,
             mem,
-            once,
             gpu_ids,
             rank_variables,
             auto_rank_variables,
@@ -575,7 +561,6 @@ impl JobRequest {
             env,
             env_file: _,
             export: _,
-            compat,
             chdir,
             label,
             mail_type,
@@ -587,7 +572,6 @@ impl JobRequest {
             persist,
             file: _,
             no_project: _,
-            leave_out: _,
             each_line: _,
             from_json: _,
             stdout,
@@ -655,8 +639,8 @@ impl JobRequest {
             stdout,
             stderr,
             known_as,
-            once,
-            slurm: compat.is_some(),
+            once: false,
+            slurm: false,
             mail_types: mail_type,
             mail_user,
         };

@@ -98,8 +98,8 @@ impl NeedsLevel for v1::JobSpec {
             (2, "a task for each line or element", "items", !items.is_empty()),
             (2, "--stdout", "stdout", !stdout.is_empty()),
             (2, "--stderr", "stderr", !stderr.is_empty()),
-            (2, "--once", "once", *once),
-            (2, "--compat", "compat", *slurm),
+            (2, "a batch script on several nodes", "once", *once),
+            (2, "a job with Slurm's variables", "compat", *slurm),
             (2, "--mail-type", "mail_types", !mail_types.is_empty()),
             (3, "--min-gpu-mem", "min_gpu_mem_mib", *min_gpu_mem_mib > 0),
         ])

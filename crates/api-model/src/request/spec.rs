@@ -110,8 +110,9 @@ impl Flags {
             stderr,
             appends,
             known_as: _,
-            once,
-            slurm,
+            // Only a translation of Slurm's options sets these.
+            once: _,
+            slurm: _,
             mail_types,
             mail_user,
         } = attached.unwrap_or_default();
@@ -182,11 +183,9 @@ impl Flags {
         flags.text_if(appends, "--open-mode", "append");
         flags.text("--mail-type", mail_types.join(","));
         flags.text("--mail-user", mail_user);
-        flags.text_if(slurm, "--compat", "slurm");
         flags.0.extend(abroad.map(Self::from_federation).unwrap_or_default().0);
         flags.push_if(mix_types, "--mix-types", FlagValue::Switch);
         flags.push_if(no_requeue, "--no-requeue", FlagValue::Switch);
-        flags.push_if(once, "--once", FlagValue::Switch);
         flags
     }
 

@@ -80,7 +80,7 @@ mod tests {
             "a manager of the job could otherwise run code, or read and write files, as its user",
         ),
         (
-            "once compat gpu_ids rank_variables auto_rank_variables ready signal signal_scope stall_pattern stall_file",
+            "gpu_ids rank_variables auto_rank_variables ready signal signal_scope stall_pattern stall_file",
             "they belong to the command, which an array shares with its started tasks",
         ),
         ("anywhere cluster region max_price data return_after", "only its user may send a job's variables elsewhere"),
@@ -88,7 +88,7 @@ mod tests {
         ("array", "the tasks' IDs are assigned at submission"),
         ("lease_ttl", "a restore waits for the lease that its backup knows"),
         ("hold", "ares hold and ares release change it"),
-        ("file no_project leave_out", "they only say where a submission's options are read from"),
+        ("file no_project", "they only say where a submission's options are read from"),
     ];
 
     #[test]

@@ -51,12 +51,8 @@ fn parse_array(text: &str, items: Option<&Items>) -> Result<v1::Array, Failure> 
     }
 }
 
-/// Checks `--leave-out`, and makes the output paths absolute. The working directory must be resolved first.
+/// Makes the output paths absolute. The working directory must be resolved first.
 pub(super) fn resolve_paths(request: &mut JobRequest) -> Result<(), Failure> {
-    if !request.leave_out.is_empty() && request.script.is_empty() {
-        return Err(Failure::usage("--leave-out applies only to the #SBATCH lines of a script")
-            .advise("use ares submit job.sh; directives are not read from a script after --"));
-    }
     request.stdout = output_path("--stdout", &request.stdout, &request.chdir)?;
     request.stderr = output_path("--stderr", &request.stderr, &request.chdir)?;
     Ok(())

@@ -16,9 +16,8 @@ pub fn directives_hint(command: &[String], path: &Path, options: &[String]) -> O
     let mark = has_some(&source.text)?;
     let line = Line::read(&mut options.to_vec());
     let explicit = line.as_ref().map(|line| line.parsed_options(options)).unwrap_or_default();
-    let names: Vec<String> = explicit.iter().map(|one| one.name().to_owned()).collect();
     let is_overridden = |wish: &Directive| line.as_ref().is_some_and(|line| goes_before(line, &explicit, wish));
-    if parse_directives(&source, &names, &[]).is_ok_and(|found| found.wishes.iter().all(is_overridden)) {
+    if mark == "#ARES" && parse_directives(&source).is_ok_and(|found| found.iter().all(is_overridden)) {
         return None;
     }
     let prefix = line.as_ref().map_or_else(|| "submit".to_owned(), |line| quoted(&options[1..line.next]));
@@ -49,11 +48,9 @@ mod tests {
         assert_eq!(advice("#SBATCH --gres=gpu:2 -t 10", "ares run --gpus 2"), hint);
         assert!(advice("#SBATCH --partition=x", "ares submit").ends_with("ares submit ./job.sh"));
         assert!(advice("#ARES --gpus 2", "").contains("The #ARES lines"));
-        for (lines, typed) in [
-            ("#SBATCH --gres=gpu:2 -t 10", "ares run -t 5m --gpus 1"),
-            ("#SBATCH --requeue", "ares submit"),
-            ("# SBATCH is unknown here", "ares submit"),
-        ] {
+        for (lines, typed) in
+            [("#ARES --gpus 2 -t 10m", "ares run -t 5m --gpus 1"), ("# SBATCH is unknown here", "ares submit")]
+        {
             assert_eq!(advice(lines, typed), "", "{lines}");
         }
     }

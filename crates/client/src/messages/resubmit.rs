@@ -17,13 +17,21 @@ pub fn command(job: &v1::Job) -> String {
     format!("ares resubmit {}{more}", crate::array::label(job))
 }
 
+/// Whether the job can run again at all: what was piped or typed to it is gone.
+pub fn is_possible(job: &v1::Job) -> bool {
+    job.spec.as_ref().and_then(|spec| spec.body.as_ref()).is_some_and(|body| !body.input && !body.terminal)
+}
+
 /// Leaves out the files, the environment, times and dependencies. A job that ran out of memory gets more. `None` for a job that read
-/// input piped to `ares run`, or was typed to.
+/// input piped to `ares run`, or was typed to, and for a Slurm job, which flags cannot describe.
 /// `site_lease_ms`: the lease of jobs that name none.
 pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
     let mut spec = job.spec.clone()?;
     let v1::Body { argv, attached, .. } = spec.body.clone().filter(|body| !body.input && !body.terminal)?;
-    let v1::Attached { script, items, json_items, known_as, .. } = attached.unwrap_or_default();
+    let v1::Attached { script, items, json_items, known_as, once, slurm, .. } = attached.unwrap_or_default();
+    if once || slurm {
+        return None;
+    }
     let program = api_model::job_name::of_program(argv.first()?);
     // A script that comes from a pipe has no name.
     let is_default = script.is_empty() && default_name::from_command(&argv).unwrap_or(program) == spec.name;
@@ -91,12 +99,6 @@ pub fn parents(job: &v1::Job) -> Option<String> {
         .then(|| format!("--after {}, which the job had: the new job has no dependencies", typed.join(",")))
 }
 
-/// Slurm's `--exclusive`, for which `ares submit` has no flag.
-pub fn whole_nodes(job: &v1::Job) -> Option<String> {
-    let has_them = job.spec.as_ref()?.shape.as_ref()?.whole_nodes;
-    has_them.then(|| format!("--exclusive, which the job had: ares resubmit {} runs it again with that", job.id))
-}
-
 /// What to do before the line is typed, if the job had an activated environment: the line takes the one that is active there.
 pub fn environment(job: &v1::Job) -> Option<String> {
     let env = &job.spec.as_ref()?.body.as_ref()?.env;
@@ -144,7 +146,7 @@ mod tests {
             "submit --device solver --device fpga:2 -- x",
             "submit --retry-max 1h --retry-on 3,4 -l a=b -l c='d e' --lease-ttl 20s -- x -- y",
             "submit -D /w --image debian:12 --mount /data --mount /a:/b:ro --workdir /opt -- x",
-            "submit -N 2 --rank-variables off --compat slurm --once -- x",
+            "submit -N 2 --rank-variables off -- x",
             "submit --cluster a,b --region eu --max-price 2.5 --data x:1GiB,y:5 --return-after 1m -- x",
             "submit --anywhere --stdout /o --stderr /e --open-mode append --mail-type ALL --mail-user a,b -- x",
         ] {

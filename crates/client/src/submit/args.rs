@@ -16,8 +16,8 @@ use crate::selectors::ServiceName;
 ares submit [OPTIONS] SCRIPT [ARGS]...
        ares submit [OPTIONS] -- COMMAND...")]
 #[command(after_help = "\
-Options are also read from #ARES and #SBATCH lines in SCRIPT. If SCRIPT is -, it
-is read from stdin.
+Options are also read from #ARES lines in SCRIPT. A script with #SBATCH lines
+runs as under sbatch. If SCRIPT is -, it is read from stdin.
 
 EXAMPLES:
   ares submit --gpus 2 -- python3 train.py
@@ -63,7 +63,10 @@ pub struct RunArgs {
     pub forward: Vec<PortMapping>,
     #[command(flatten)]
     pub job: JobArgs,
-    /// Internal: srun passes this for --exclusive when it hands its job to this command
+    /// Internal: srun passes this when it hands its job to this command
+    #[arg(long, hide = true)]
+    pub srun: bool,
+    /// Internal: the same for srun's --exclusive
     #[arg(long, hide = true)]
     pub srun_exclusive: bool,
 }

@@ -4,6 +4,6 @@ pub mod args;
 pub mod command_line;
 pub mod directives;
 pub mod job_file;
-pub mod slurm_options;
+pub mod script_lines;
 pub mod slurm_site;
 pub mod slurm_traits;

@@ -2,7 +2,7 @@
 
 use super::ALL;
 use crate::options::getopt::{Program, Support};
-use crate::options::spellings::{TOLERATED_IN_ENVIRONMENT, parse_variables};
+use crate::options::spellings::parse_variables;
 
 /// The name, command and treatment of each entry.
 fn entries() -> impl Iterator<Item = (&'static str, &'static Program, &'static str)> {
@@ -52,8 +52,12 @@ fn each_variable_in_the_slurm_manual_is_treated_like_its_option() {
             option,
             "{variable}"
         );
-        let option = option.filter(|name| !TOLERATED_IN_ENVIRONMENT.contains(name));
         let is_refused = option.is_some_and(|name| matches!(support(program, name), Support::No(_)));
         assert_eq!(parse_variables(program, environment).is_err(), is_refused, "{variable}");
     }
+}
+
+#[test]
+fn nodes_link_every_command() {
+    assert_eq!(ALL.map(|(program, _)| program.name), job_runtime::slurm_env::PROGRAMS);
 }

@@ -1,5 +1,6 @@
 //! The Slurm commands. `ares` acts as one when it is called through a link of that name.
 
+mod ares_submit;
 mod common;
 #[cfg(test)]
 mod field_tests;
@@ -9,7 +10,7 @@ mod manual_tests;
 mod sacct;
 mod sacctmgr;
 mod salloc;
-mod sbatch;
+pub(crate) mod sbatch;
 mod sbcast;
 mod scancel;
 mod scontrol;
@@ -39,6 +40,7 @@ use crate::options::{input_variables, spellings};
 use crate::stepd;
 use common::VERSION;
 
+pub use ares_submit::job as script_job;
 pub use links::{Args, run};
 
 type Run = fn(Line, &Global) -> Result<ExitCode, SlurmError>;
@@ -60,6 +62,9 @@ static ALL: [(&Program, Run); 15] = [
     (&sstat::PROGRAM, sstat::run),
     (&seff::PROGRAM, seff::run),
 ];
+
+/// In these a repeated filter selects more. In the others the last one counts.
+const ADDING_FILTERS: [&str; 3] = ["sacct", "sshare", "sstat"];
 
 /// Reads the global options of `ares` from the environment only.
 #[derive(Parser)]
@@ -95,15 +100,22 @@ fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, Sl
     }
     let line = if program.runs_a_command {
         apply_umask_variable();
-        spellings::read_host_files(line)?.over(spellings::parse_variables(program, input_variables::lookup)?)
+        spellings::expand_node_lists(line)?.over(spellings::parse_variables(program, input_variables::lookup)?)
     } else {
+        let line = if ADDING_FILTERS.contains(&program.name) { line } else { line.without_repeats() };
         line.over(program.options_from_env(|name| std::env::var(name).ok()))
     };
-    let named = line.list("clusters");
-    if let Some(other) = named.iter().find(|name| ![CLUSTER, "all"].contains(&name.as_str())) {
-        return Err(SlurmError::new(format!("No cluster {other:?} known by database.")));
-    }
+    check_clusters(&line)?;
     run(line, &global()?)
+}
+
+fn check_clusters(line: &Line) -> Result<(), SlurmError> {
+    match line.list("clusters").iter().find(|name| ![CLUSTER, "all"].contains(&name.as_str())) {
+        Some(other) => Err(SlurmError::new(format!(
+            "No cluster {other:?} known by database. Remove --clusters, and unset variables such as SLURM_CLUSTERS"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Jobs and steps inherit this process's umask. In a task, SLURM_UMASK only records srun's and may be outdated.

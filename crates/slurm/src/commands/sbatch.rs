@@ -13,13 +13,13 @@ use client::input::shell_script::arguments_of;
 use client::output::while_read;
 use client::partitions::MAIN;
 use client::process::interrupt_message::InterruptMessage;
-use client::submit::directives::sbatch_words;
+use client::submit::script_lines::{Mark, directive_words, header};
 use client::submit::slurm_site::SiteSettings;
 use proto::error::detailed;
 use proto::{Client, v1};
 
 use super::common::COMMON;
-use super::srun;
+use super::{check_clusters, srun};
 use crate::error::SlurmError;
 use crate::format::times::moment;
 use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
@@ -30,6 +30,7 @@ use crate::options::spellings;
 use crate::options::submit_options::{ALIASES, SHARED};
 use crate::query::lookup::{self, SlurmJobRef};
 use crate::query::states::INFEASIBLE;
+use crate::submit::command_path::Links;
 use crate::submit::request::{self, described, refused};
 use crate::submit::{batch_input, command_path, environment, login_environment};
 
@@ -44,7 +45,7 @@ const OPTIONS: &[Opt] = &[
     opt("export-file", '\0', Value, No("pass variables with --export")),
     opt("get-user-env", '\0', Perhaps, But("shell scripts get a login's environment whenever --export lacks ALL")),
     opt("gid", '\0', Value, No("jobs run as the submitting user")),
-    opt("ignore-pbs", '\0', Nothing, But("#PBS and #BSUB lines are never read; this silences the warning")),
+    opt("ignore-pbs", '\0', Nothing, But("#PBS and #BSUB lines are never read; without this they are refused")),
     opt("input", 'i', Value, But("only for shell scripts")),
     opt("kill-on-invalid-dep", '\0', Value, Idle),
     opt("no-requeue", '\0', Nothing, But("scontrol requeue still works")),
@@ -71,33 +72,14 @@ pub static PROGRAM: Program = Program {
 };
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
-    let mut script = script(&line)?;
-    let lines = spellings::parse(&PROGRAM, sbatch_words(&script)?)?;
-    if let Some(stray) = lines.operands.first() {
-        return Err(SlurmError::new(format!("Invalid directive found in batch script: {stray}")));
-    }
-    let line = line.over(spellings::read_host_files(lines)?);
-    if !line.has("ignore-pbs") && ["\n#PBS ", "\n#BSUB "].iter().any(|prefix| script.text.contains(prefix)) {
-        eprintln!("sbatch: warning: #PBS and #BSUB lines are ignored; write them as #SBATCH lines");
-    }
-    for refusal in srun_refusals(&script.text) {
-        eprintln!("sbatch: warning: a step of this script will fail if reached: {refusal}");
-    }
-    if let Some(file) = line.value("input").filter(|file| *file != "/dev/null") {
-        script.text = batch_input::redirect(&script.text, file)?;
-    }
-    if let Some(dir) = command_path::links_dir() {
-        script.text = command_path::restore_after_profile(&script.text, &dir);
-    }
-    if let Some(export) = line.value("export").filter(|_| !line.has("container-image")) {
-        script.text = login_environment::import(&script.text, export);
-    }
-    let line = crate::container::standalone::wrap_script(line, &mut script.text)?;
+    let script = script(&line)?;
+    let line = line.over(directives(&script)?);
+    check_clusters(&line)?;
+    let name = name(&script);
+    let (line, program) = prepare(line, script, command_path::links_dir().map(Links::In).as_ref())?;
     let client = client(global)?.staying();
     runtime()?.block_on(async {
         let failed = |fault: SlurmError| fault.with_context("Batch job submission failed");
-        let (name, mut program) = (name(&script), program(&line, script));
-        program.words.extend(environment::batch_options(line.value("export")));
         let mut spec = described(&client, &line, &name, program).await.map_err(failed)?;
         apply_requeue_exit(&mut spec, &SiteSettings::load()?);
         let is_waited_for = line.has("wait");
@@ -127,6 +109,47 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         let job = until_ended(&Follower::new(&client, global).answered(), reply.job_id, false).await?;
         Ok(ExitCode::from(exit_code(&client, &job).await))
     })
+}
+
+/// The options of the script's `#SBATCH` lines.
+pub(super) fn directives(script: &Source) -> Result<Line, SlurmError> {
+    let words = directive_words(script, Mark::Slurm)?.into_iter().map(|word| word.text).collect();
+    let line = spellings::parse(&PROGRAM, words)?;
+    if let Some(stray) = line.operands.first() {
+        return Err(SlurmError::new(format!("Invalid directive found in batch script: {stray}")));
+    }
+    spellings::expand_node_lists(line)
+}
+
+/// What the job runs, and the line without the options that are now part of that. `links`: where the script finds srun,
+/// unless every PATH has it.
+pub(super) fn prepare(
+    line: Line,
+    mut script: Source,
+    links: Option<&Links>,
+) -> Result<(Line, request::Program), SlurmError> {
+    if !line.has("ignore-pbs") && header(&script.text).any(|text| text.starts_with("#PBS") || text.starts_with("#BSUB"))
+    {
+        return Err(SlurmError::new(
+            "#PBS and #BSUB lines are not supported: write them as #SBATCH lines, or add #SBATCH --ignore-pbs",
+        ));
+    }
+    for refusal in srun_refusals(&script.text) {
+        eprintln!("sbatch: warning: a step of this script will fail if reached: {refusal}");
+    }
+    if let Some(file) = line.value("input").filter(|file| *file != "/dev/null") {
+        script.text = batch_input::redirect(&script.text, file)?;
+    }
+    if let Some(links) = links {
+        script.text = command_path::restore_after_profile(&script.text, links);
+    }
+    if let Some(export) = line.value("export").filter(|_| !line.has("container-image")) {
+        script.text = login_environment::import(&script.text, export);
+    }
+    let line = crate::container::standalone::wrap_script(line, &mut script.text)?;
+    let mut program = program(&line, script);
+    program.words.extend(environment::batch_options(line.value("export"), links));
+    Ok((line, program))
 }
 
 /// Turns the site's `requeue-exit` into retries.
@@ -187,7 +210,7 @@ fn srun_refusals(script: &str) -> BTreeSet<String> {
 }
 
 /// The name of a job whose user names none.
-fn name(script: &Source) -> String {
+pub(super) fn name(script: &Source) -> String {
     let file = Path::new(&script.name).file_name().and_then(|name| name.to_str()).unwrap_or("sbatch");
     if script.name == "stdin" { "sbatch" } else { file }.to_owned()
 }
@@ -250,10 +273,7 @@ mod tests {
         std::fs::write(&file, "#!/bin/sh\n#SBATCH -c 2 --time=5 # minutes\ntrue\n").expect("a file");
         let line = read(&["-J", "a", &path, "-n", "2"]);
         let script = script(&line).expect("a script");
-        assert_eq!(
-            sbatch_words(&script).map_err(|failure| failure.message),
-            Ok(["-c", "2", "--time=5"].map(str::to_owned).to_vec())
-        );
+        assert_eq!(directives(&script), Ok(read(&["-c", "2", "--time=5"])));
         let program = program(&line, script);
         assert_eq!(program.command, [path.as_str(), "-n", "2"]);
         assert_eq!(program.words, ["--stdout=slurm-%j.out"]);

@@ -14,7 +14,6 @@ use client::connect::follow::Follower;
 use client::connect::{client, runtime, shown_user, user};
 use client::global::Global;
 use client::process::signals::Signals;
-use client::submit::slurm_options;
 use job_runtime::own_binary;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use job_runtime::slurm_env::{compress_counts, hostlist};
@@ -34,7 +33,7 @@ use crate::options::getopt::Support::{But, Idle, No, Yes};
 use crate::options::getopt::{Line, Opt, ParsedOption, Program, opt};
 use crate::options::input_variables;
 use crate::options::submit_options::{ALIASES, SHARED};
-use crate::options::values::{GpuOptions, node_counts, propagated_limits};
+use crate::options::values::{self, GpuOptions, node_counts, propagated_limits};
 use crate::query::states::State;
 use crate::steps::allocation::{HOLDS, Holder, granted, running_job, until};
 use crate::steps::distribution::Distribution;
@@ -45,7 +44,7 @@ use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::steps::locks::{LockDir, STEPS_DIR};
 use crate::steps::signal::forward_to_tasks;
 use crate::steps::tasks::{Sink, Step};
-use crate::submit::environment::{REQUESTED_GPUS, rendezvous_options};
+use crate::submit::environment::REQUESTED_GPUS;
 use crate::submit::request;
 use crate::{container, stepd};
 
@@ -154,7 +153,6 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     }
     let line = container::with_input_variables(line)?;
     validate(&line)?;
-    container::warn_if_ignored("srun", &line);
     let named = line.value("jobid").map(str::to_owned).or_else(|| variable("SLURM_JOB_ID"));
     let named = match named.map_or_else(job_of_ares, |named| Ok(Some(named)))? {
         Some(named) => named,
@@ -294,7 +292,7 @@ fn with_default_gpus(
 ) -> Vec<AllocatedNode> {
     // Some scripts use these names for a list of indexes.
     let request = |name: &str| job_variable(name).filter(|value| !value.contains(','));
-    let count = |name: &str| request(name).map(|value| slurm_options::gpus(&value).1 as usize);
+    let count = |name: &str| request(name).map(|value| values::gpus(&value).1 as usize);
     let per_node = count("SLURM_GPUS_PER_NODE").or(count(REQUESTED_GPUS)).or_else(|| part_of_total(job?));
     if let Some(count) = per_node.or(count("SLURM_GPUS")).filter(|_| layout.gpus == Gpus::Any) {
         places.iter_mut().for_each(|place| place.gpus.truncate(count));
@@ -340,7 +338,7 @@ fn step(
         line.has("cpus-per-task") || (line.has("exact") || line.has("exclusive")) && !line.has("cpus-per-gpu");
     let typed_name =
         typed(line).iter().rfind(|option| option.name == "job-name").and_then(|option| option.value.clone());
-    Ok(Step {
+    let step = Step {
         job_id,
         number,
         name: typed_name.unwrap_or_else(|| job_name(line).to_owned()),
@@ -373,7 +371,9 @@ fn step(
         ends_together: line.value("kill-on-bad-exit").is_some_and(|value| value != "0"),
         exit_wait: line.number("wait")?.filter(|wait| *wait > 0).map(|wait| Duration::from_secs(wait.into())),
         limit: limit.filter(|limit| !limit.is_zero()),
-    })
+    };
+    step.check_binding()?;
+    Ok(step)
 }
 
 /// How long `--immediate` lets a step wait for resources.
@@ -401,7 +401,7 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
         (Some(total), ..) => Gpus::Total(total),
         (_, Some(all), _) => Gpus::OfNode(all),
         (.., Some(each)) => match variable("SLURM_GPUS_PER_NODE").filter(|_| !is_typed("gpus-per-task")) {
-            Some(of_job) => Gpus::OfNode(slurm_options::gpus(&of_job).1),
+            Some(of_job) => Gpus::OfNode(values::gpus(&of_job).1),
             None => Gpus::OfTask(each),
         },
         _ => Gpus::Any,
@@ -557,20 +557,21 @@ fn is_image_job(line: &Line) -> bool {
 /// Runs one task that has this terminal or an image as the only process of a job, by `ares run`.
 fn by_run(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
-    let mut options = runtime()?.block_on(request::options(&client, line, job_name(line)))?;
-    if options.iter().any(|option| option == "--export=all") {
-        options.extend(rendezvous_options());
+    let translation = runtime()?.block_on(request::translate(&client, line, job_name(line)))?;
+    let mut options = translation.words;
+    if translation.traits.whole_nodes {
+        options.push("--srun-exclusive".to_owned());
     }
     if !line.has("pty") {
         options.retain(|option| option != "--rank-variables=off");
-    } else if !options.iter().any(|option| option == "--once") {
+        options.push("--rank-variables=on".to_owned());
+    } else if options.iter().any(|option| option == "--nodes=1") {
         // The shell is a step of one task, but frameworks must not take it for a rank. Later options win.
         let step = ["STEP_ID=0", "STEPID=0", "STEP_NUM_NODES=1", "STEP_NUM_TASKS=1", "NTASKS=1", "NPROCS=1"];
         options.splice(..0, step.map(|variable| format!("--env=SLURM_{variable}")));
     }
     let mut command = own_binary::command();
-    // The job starts in the user's current directory.
-    command.args(["run", "--quiet"]).args(line.has("pty").then_some("--pty")).env("ARES_START", "here");
+    command.args(["run", "--srun", "--quiet", "--no-project"]).args(line.has("pty").then_some("--pty"));
     Err(command.args(options).arg("--").args(&line.operands).exec().into())
 }
 

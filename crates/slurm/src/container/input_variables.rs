@@ -1,11 +1,10 @@
 //! `PYXIS_CONTAINER_*`: defaults for the options of the same names, below the command line and `#SBATCH` lines.
 
-use client::submit::slurm_options::export_items;
-
 use super::options::{is_option, names_container};
 use crate::error::SlurmError;
 use crate::options::getopt::{Arity, Line, ParsedOption, Support};
 use crate::options::submit_options::SHARED;
+use crate::options::values::export_items;
 
 /// Flags and their opposites.
 const OPPOSITES: [[&str; 2]; 5] = [

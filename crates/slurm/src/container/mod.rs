@@ -48,7 +48,7 @@ use crate::frames;
 use crate::node_process::{SUBCOMMAND, proc_dir};
 use image::Rootfs;
 pub use input_variables::with_input_variables;
-pub use options::{Options, is_option, suits_agent, warn_if_ignored};
+pub use options::{Options, is_option, suits_agent};
 
 /// A container on this node. All tasks of a step share its namespaces, as MPI's shared memory transports require.
 pub struct Container {

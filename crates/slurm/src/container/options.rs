@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::error::SlurmError;
 use crate::options::getopt::Line;
 
+/// These ask for what holds anyway, also without a container.
+const WITHOUT_EFFECT: [&str; 2] = ["container-writable", "container-entrypoint-log"];
+
 /// An older node refuses an option that it does not know.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -53,17 +56,6 @@ pub fn names_container(line: &Line) -> bool {
     line.has("container-image") || line.has("container-name")
 }
 
-pub fn warn_if_ignored(program: &str, line: &Line) {
-    for option in line.options.iter().filter(|option| option.name.starts_with("container-") && !names_container(line)) {
-        eprintln!("{program}: warning: ignoring --{} without --container-image or --container-name", option.name);
-    }
-    for text in line.list("container-mounts") {
-        for flag in Mount::parse(&text).map(|(_, unknown)| unknown).unwrap_or_default() {
-            eprintln!("{program}: warning: ignoring the unknown flag {flag:?} of the mount {text}");
-        }
-    }
-}
-
 fn is_file(image: &str) -> bool {
     image.starts_with(['/', '.']) || [".sqsh", ".sqfs", ".squashfs"].iter().any(|suffix| image.ends_with(suffix))
 }
@@ -76,7 +68,13 @@ impl Options {
     /// Returns `None` if the line names no container.
     pub fn parse(line: &Line) -> Result<Option<Self>, SlurmError> {
         if !names_container(line) {
-            return Ok(None);
+            let needs_container = |name: &&str| name.starts_with("container-") && !WITHOUT_EFFECT.contains(name);
+            return match line.options.iter().map(|option| option.name).find(needs_container) {
+                Some(name) => Err(SlurmError::new(format!(
+                    "--{name} needs --container-image or --container-name in the same command or #SBATCH lines"
+                ))),
+                None => Ok(None),
+            };
         }
         let last_is =
             |on: &str, off: &str| line.options.iter().map(|it| it.name).rfind(|it| [on, off].contains(it)) == Some(on);
@@ -127,7 +125,11 @@ fn parse_name(text: &str) -> Result<(&str, &str), SlurmError> {
 }
 
 fn parse_mount(text: &str) -> Result<Mount, SlurmError> {
-    Mount::parse(text).map(|(mount, _)| mount).map_err(|expected| invalid("mounts", text, expected))
+    let (mount, unknown_flags) = Mount::parse(text).map_err(|expected| invalid("mounts", text, expected))?;
+    match unknown_flags.first() {
+        Some(flag) => Err(invalid("mounts", text, &format!("a flag such as ro or noexec in place of {flag:?}"))),
+        None => Ok(mount),
+    }
 }
 
 #[cfg(test)]

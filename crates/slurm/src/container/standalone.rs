@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use nix::sys::signal::{SigSet, Signal};
 
 use super::options::names_container;
-use super::{Container, Options, is_option, suits_agent, warn_if_ignored, with_input_variables};
+use super::{Container, Options, is_option, suits_agent, with_input_variables};
 use crate::error::SlurmError;
 use crate::node_process::{EXEC_ON_NODE, context, scratch_dir};
 use crate::options::getopt::Line;
@@ -38,7 +38,7 @@ pub fn wrap_command(line: &Line) -> Result<Line, SlurmError> {
 /// Moves the container options into two lines at the top of a batch script, unless the agent provides the container.
 pub fn wrap_script(line: Line, script: &mut String) -> Result<Line, SlurmError> {
     let line = with_input_variables(line)?;
-    warn_if_ignored("sbatch", &line);
+    Options::parse(&line)?;
     if names_container(&line) && suits_agent(&line) {
         return Ok(line);
     }

@@ -1,13 +1,13 @@
 //! Times and durations as Slurm's programs read and print them. Times are in the user's zone.
 
 use client::exit::Failure;
-use client::submit::slurm_options::is_no_limit;
 use client::values::{duration_ms, here, of_slurm};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 
 use super::calendar;
+use crate::options::values::is_no_limit;
 
 const MINUTE: i64 = 60;
 const HOUR: i64 = 3_600;

@@ -1,5 +1,6 @@
 //! Command lines as Slurm's programs read them: with getopt_long of the GNU C library, whose rules and messages clients rely on.
 
+use super::submit_options::MAY_BE_EMPTY;
 use crate::error::SlurmError;
 
 /// The definition of a Slurm command.
@@ -76,6 +77,11 @@ impl Line {
         }
     }
 
+    pub fn remove(&mut self, name: &str) {
+        self.inherited = self.options.iter().take(self.inherited).filter(|parsed| parsed.name != name).count();
+        self.options.retain(|parsed| parsed.name != name);
+    }
+
     /// Prepends the options and operands of `earlier`.
     pub fn behind(mut self, mut earlier: Self) -> Self {
         earlier.options.append(&mut self.options);
@@ -94,7 +100,7 @@ impl Program {
         let one = |(name, option): &(&str, &'static str)| {
             let value = variable(name)?;
             let needs_value = self.all().any(|it| it.long == *option && it.takes == Arity::Value);
-            if needs_value && value.is_empty() {
+            if needs_value && value.is_empty() && !MAY_BE_EMPTY.contains(option) {
                 return None;
             }
             let has_value = self.all().any(|it| it.long == *option && it.takes != Arity::Nothing);
@@ -117,17 +123,16 @@ impl Program {
         words: impl IntoIterator<Item = String>,
         ignored: &[String],
     ) -> Result<Line, SlurmError> {
-        self.refuse_unsupported(self.parsed(words, ignored)?)
+        let line = self.parsed(words, ignored)?;
+        line.options.iter().try_for_each(|parsed| self.check_support(parsed.name))?;
+        Ok(line)
     }
 
-    pub fn refuse_unsupported(&self, line: Line) -> Result<Line, SlurmError> {
-        for parsed in &line.options {
-            let option = self.all().find(|option| option.long == parsed.name);
-            if let Some(Support::No(near)) = option.map(|option| option.here) {
-                return Err(SlurmError::new(format!("--{} is not supported: {near}", parsed.name)));
-            }
+    pub fn check_support(&self, name: &str) -> Result<(), SlurmError> {
+        match self.all().find(|option| option.long == name).map(|option| option.here) {
+            Some(Support::No(near)) => Err(SlurmError::new(format!("--{name} is not supported: {near}"))),
+            _ => Ok(()),
         }
-        Ok(line)
     }
 
     fn parsed(&self, words: impl IntoIterator<Item = String>, ignored: &[String]) -> Result<Line, SlurmError> {

@@ -12,8 +12,27 @@ const CONFLICTING_OPTIONS: [&[&str]; 5] = [
 ];
 /// Beside `--gres` these name a number of GPUs.
 const GPUS: [&str; 3] = ["gpus", "gpus-per-node", "gpus-per-task"];
+/// The options whose values add up when one source repeats them.
+const ADDING: [&str; 3] = ["mail-type", "container-mounts", "container-env"];
 
 impl Line {
+    /// Leaves one of each option: the last, with the earlier values too if they add up.
+    pub fn without_repeats(mut self) -> Self {
+        for mut option in std::mem::take(&mut self.options) {
+            if ADDING.contains(&option.name) {
+                let all = self.values(option.name).chain(option.value.as_deref());
+                // NONE adds no type of mail, and cancels none.
+                let lists: Vec<&str> = all.filter(|list| !list.eq_ignore_ascii_case("none")).collect();
+                if !lists.is_empty() {
+                    option.value = Some(lists.join(","));
+                }
+            }
+            self.remove(option.name);
+            self.options.push(option);
+        }
+        self
+    }
+
     /// Adds the options of `weaker` that this line does not override, in any spelling.
     pub fn over(self, weaker: Self) -> Self {
         let options: Vec<ParsedOption> = weaker.options.iter().filter_map(|one| self.leaves(one, &weaker)).collect();

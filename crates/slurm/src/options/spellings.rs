@@ -1,54 +1,71 @@
 //! Rewrites options of sbatch, salloc and srun that are another way to write a common one.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use client::array::{self, MAX_RANGES};
 use client::submit::slurm_site::SiteSettings;
-use job_runtime::slurm_env::CLUSTER;
+use client::values::node_names;
 
 use super::dependency;
 use super::getopt::{Line, ParsedOption, Program};
 use crate::error::SlurmError;
 
-/// Unsupported options that do not change what a job runs. Profiles written for another cluster set their variables,
-/// which 0.3.0 accepted, so those only get a warning.
-pub const TOLERATED_IN_ENVIRONMENT: [&str; 8] =
-    ["bcast", "bcast-exclude", "core-spec", "cpu-freq", "gpu-freq", "immediate", "oom-kill-step", "thread-spec"];
+const MEMORY_OPTIONS: [&str; 3] = ["mem", "mem-per-cpu", "mem-per-gpu"];
 
 /// Parses a command line into the common spellings, without the options that the site ignores.
 pub fn parse(program: &Program, words: Vec<String>) -> Result<Line, SlurmError> {
-    normalize(program.read_ignoring(words, &SiteSettings::load()?.ignore_options)?)
+    let line = normalize(program.read_ignoring(words, &SiteSettings::load()?.ignore_options)?)?;
+    if MEMORY_OPTIONS.iter().filter(|name| line.has(name)).count() > 1 {
+        return Err(SlurmError::new("--mem, --mem-per-cpu, and --mem-per-gpu are mutually exclusive."));
+    }
+    Ok(line)
 }
 
 /// The same for the options that environment variables set.
 pub fn parse_variables(program: &Program, variable: impl Fn(&str) -> Option<String>) -> Result<Line, SlurmError> {
-    let (mut line, ignored) = (program.options_from_env(variable), SiteSettings::load()?.ignore_options);
-    line.options.retain(|option| !ignored.iter().any(|name| name.trim_matches(['-', '=']) == option.name));
-    line.options.retain(|option| {
-        let (name, value) = (option.name, option.value.as_deref().unwrap_or_default());
-        let is_other_cluster = name == "clusters" && ![CLUSTER, "all"].contains(&value);
-        let is_ignored = is_other_cluster || TOLERATED_IN_ENVIRONMENT.contains(&name);
-        if is_ignored {
-            eprintln!("{}: warning: ignoring --{name}={value}, which an environment variable sets", program.name);
-        }
-        !is_ignored
-    });
-    program.refuse_unsupported(line).and_then(normalize).map_err(|error| error.with_context("in the environment"))
-}
-
-/// Replaces the paths in `--nodefile`, `--nodelist` and `--exclude` by the names in those files.
-pub fn read_host_files(mut line: Line) -> Result<Line, SlurmError> {
-    for option in &mut line.options {
-        let path = option.value.as_deref().unwrap_or_default();
-        if option.name == "nodefile" || ["nodelist", "exclude"].contains(&option.name) && path.contains('/') {
-            let text = std::fs::read_to_string(path)
-                .map_err(|error| SlurmError::new(format!("--{}: cannot read {path}: {error}", option.name)))?;
-            let names = text.lines().filter_map(|line| line.split('#').next()).flat_map(str::split_whitespace);
-            option.value = Some(Vec::from_iter(names.collect::<BTreeSet<_>>()).join(","));
-            option.name = if option.name == "exclude" { "exclude" } else { "nodelist" };
+    let mut line = program.options_from_env(&variable);
+    for ignored in SiteSettings::load()?.ignore_options {
+        line.remove(ignored.trim_matches(['-', '=']));
+    }
+    for (name, option) in program.variables.iter().filter(|(name, _)| variable(name).is_some()) {
+        if line.has(option) {
+            program.check_support(option).map_err(|error| error.with_context(&format!("unset {name}")))?;
         }
     }
-    Ok(line)
+    normalize(line).map_err(|error| error.with_context("in the environment"))
+}
+
+/// Spells out the nodes of `--nodefile`, `--nodelist` and `--exclude`, each once. A path stands for the names in its file.
+pub fn expand_node_lists(mut line: Line) -> Result<Line, SlurmError> {
+    for option in line.options.iter_mut().filter(|option| ["nodefile", "nodelist", "exclude"].contains(&option.name)) {
+        let flag = format!("--{}", option.name);
+        let value = option.value.take().unwrap_or_default();
+        let is_file = option.name == "nodefile" || value.contains('/');
+        let lists = if is_file { read_host_file(&flag, &value)? } else { vec![value.clone()] };
+        let mut names = node_names(&flag, &lists)?;
+        let mut seen = HashSet::new();
+        names.retain(|name| seen.insert(name.clone()));
+        if option.name != "exclude" {
+            if is_file && names.is_empty() {
+                return Err(SlurmError::new(format!("{flag}: {value} names no node")));
+            }
+            option.name = "nodelist";
+        }
+        option.value = Some(names.join(","));
+    }
+    Ok(line.without_repeats())
+}
+
+/// The lists in a file, without comments and counts of tasks such as `n1*4`.
+fn read_host_file(flag: &str, path: &str) -> Result<Vec<String>, SlurmError> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| SlurmError::new(format!("{flag}: cannot read {path}: {error}")))?;
+    let items = text.lines().filter_map(|line| line.split('#').next()).flat_map(|line| line.split([',', ' ', '\t']));
+    let without_count = |item: &str| match item.split_once('*') {
+        Some((name, count)) if count.parse::<u32>().is_ok() => name.to_owned(),
+        _ => item.to_owned(),
+    };
+    Ok(items.map(without_count).collect())
 }
 
 fn normalize(mut line: Line) -> Result<Line, SlurmError> {
@@ -82,7 +99,7 @@ fn normalize(mut line: Line) -> Result<Line, SlurmError> {
             _ => line.options.push(option),
         }
     }
-    Ok(line)
+    Ok(line.without_repeats())
 }
 
 /// A value of `--array` without brackets, and with overlapping ranges merged. An invalid one stays invalid.

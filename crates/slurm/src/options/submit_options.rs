@@ -104,7 +104,7 @@ pub const SHARED: &[Opt] = &[
     opt("reboot", '\0', Nothing, No("nodes are not rebooted for a job")),
     opt("reservation", '\0', Value, Yes),
     opt("resources", '\0', Value, No("--licenses")),
-    opt("resv-ports", '\0', Perhaps, Warns("only MASTER_PORT is reserved")),
+    opt("resv-ports", '\0', Perhaps, No("only MASTER_PORT is reserved; let the program choose free ports")),
     opt("runtime", '\0', Value, No(NO_IMAGE)),
     opt("segment", '\0', Value, But("above 1, all nodes share one switch label; refused if no switch has that many")),
     opt("signal", '\0', Value, But("without B:, a script that traps the signal also receives it")),
@@ -145,68 +145,6 @@ pub const ALIASES: &[(&str, &str)] = &[
     ("mem_bind", "mem-bind"),
 ];
 
-/// Those that `request` or `container` reads by itself, since they have no counterpart.
-pub const OWN: &[&str] = &[
-    "begin",
-    "clusters",
-    "comment",
-    "container-entrypoint",
-    "container-mount-home",
-    "container-name",
-    "container-readonly",
-    "container-remap-root",
-    "container-save",
-    "deadline",
-    "distribution",
-    "error",
-    "exclusive",
-    "export",
-    "get-user-env",
-    "gid",
-    "gpu-bind",
-    "input",
-    "mincpus",
-    "no-requeue",
-    "nodefile",
-    "ntasks-per-gpu",
-    "open-mode",
-    "output",
-    "partition",
-    "qos",
-    "segment",
-    "switches",
-    "test-only",
-    "tmp",
-    "tres-bind",
-    "tres-per-task",
-    "use-min-nodes",
-    "ready",
-    "stall-file",
-    "stall-pattern",
-    "stall-startup",
-    "stall-timeout",
-    "wait",
-    "warn-on-preempt",
-    "wrap",
-];
-
-#[cfg(test)]
-mod tests {
-    use client::submit::slurm_options::{SlurmOption, Translation, translated};
-
-    use super::*;
-
-    /// These commands and `#SBATCH` lines under `ares submit` must accept the same options.
-    #[test]
-    fn only_supported_options_translate_to_ares_options() {
-        for option in SHARED.iter().filter(|option| !OWN.contains(&option.long)) {
-            let theirs = SlurmOption { name: format!("--{}", option.long), value: "1".to_owned(), at: 0..0 };
-            let fate = translated(vec![theirs], &[]).pop().map(|(_, fate)| fate);
-            let is_known = match option.here {
-                Yes | But(_) => matches!(fate, None | Some(Translation::Same(_))),
-                Idle | Warns(_) | No(_) => !matches!(fate, Some(Translation::Same(ours)) if !ours.is_empty()),
-            };
-            assert!(is_known || option.long == "help", "{}", option.long);
-        }
-    }
-}
+/// Templates leave these empty, which Slurm takes as not given.
+pub const MAY_BE_EMPTY: [&str; 9] =
+    ["account", "constraint", "dependency", "exclude", "gres", "licenses", "mail-user", "nodelist", "reservation"];

@@ -1,6 +1,6 @@
 //! Option values that jobs and steps share.
 
-use client::submit::slurm_options::gpus;
+use client::values::of_slurm;
 use job_runtime::steps::task_setup::RESOURCES;
 use rustix::process::getrlimit;
 
@@ -50,10 +50,20 @@ impl<'a> GpuOptions<'a> {
         if let Some(list) = values.iter().flatten().find(|value| value.contains(',')) {
             return Err(SlurmError::new(format!("a job cannot request several GPU types: {list}")));
         }
+        if let Some(invalid) = values.iter().flatten().find(|value| !has_valid_count(value)) {
+            return Err(SlurmError::new(format!("Invalid generic resource (gres) specification: gpu:{invalid}")));
+        }
         let model = values.iter().flatten().find_map(|value| gpus(value).0);
         let [total, per_node, per_task] = values.map(|value| value.map(|value| gpus(value).1));
         Ok(Self { total, per_node, per_task, model })
     }
+}
+
+/// Whether a request for GPUs is a type alone, or ends with a whole number.
+fn has_valid_count(value: &str) -> bool {
+    let value = value.split('(').next().unwrap_or_default();
+    let last = value.rsplit(':').next().unwrap_or_default();
+    last.parse::<u32>().is_ok() || gpus(value).0 == Some(last)
 }
 
 /// This process's soft limits that `--propagate` names, in the format of [`job_runtime::steps::task_setup::LIMITS`].
@@ -71,4 +81,40 @@ pub fn propagated_limits(names: &str) -> Result<String, SlurmError> {
         }
     }
     Ok(limits.join(","))
+}
+
+/// `a100:2`, `gpu:2`, `2(S:0)`: the type, if one is named, and the number.
+pub fn gpus(value: &str) -> (Option<&str>, u32) {
+    let value = value.split([',', '(']).next().unwrap_or_default();
+    let value = value.strip_prefix("gpu:").unwrap_or(value);
+    let (kind, count) = match value.rsplit_once(':') {
+        Some((kind, count)) => (Some(kind), count),
+        None if !value.contains(char::is_alphabetic) => (None, value),
+        None => (Some(value), "1"),
+    };
+    (kind, count.parse().unwrap_or(1))
+}
+
+/// Splits a value of `--export` at the commas outside quotes. As in Slurm, the quotes are kept.
+pub fn export_items(value: &str) -> Vec<&str> {
+    let (mut items, mut start, mut quote) = (Vec::new(), 0, None);
+    for (at, c) in value.char_indices() {
+        match (quote, c) {
+            (Some(open), _) if open == c => quote = None,
+            (None, '"' | '\'') if value[at + 1..].contains(c) => quote = Some(c),
+            (None, ',') => {
+                items.push(&value[start..at]);
+                start = at + 1;
+            }
+            _ => {}
+        }
+    }
+    items.push(&value[start..]);
+    items
+}
+
+/// Whether a time limit is one of the spellings of "no limit", which include zero in any format.
+pub fn is_no_limit(text: &str) -> bool {
+    ["-1", "UNLIMITED", "INFINITE"].contains(&text.to_ascii_uppercase().as_str())
+        || of_slurm(text).is_some_and(|duration| duration == "0h")
 }

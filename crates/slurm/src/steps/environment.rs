@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use client::submit::slurm_options::export_items;
 use client::submit::slurm_site::SiteSettings;
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::variables::{RESERVED_VARIABLES, TORCHRUN_SHUTDOWN_TIMEOUT, is_assigned_port};
 
 use crate::error::SlurmError;
 use crate::options::getopt::Line;
+use crate::options::values::export_items;
 
 /// Kept even with `--export=NONE`, since tasks on other nodes get them from their agents.
 const BASE: [&str; 9] =

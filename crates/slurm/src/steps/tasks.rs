@@ -245,7 +245,6 @@ impl Step {
         opened: &mut Opened,
         events: Sender<Event>,
     ) -> Result<Handle, SlurmError> {
-        self.warn_if_unbound(task);
         let stdin = self.input(task, &mut opened.inputs)?;
         let stdout = self.sink(&self.stdout, task, opened, io::stdout())?;
         let stderr = match (&self.stderr, &self.stdout) {
@@ -387,18 +386,25 @@ impl Step {
         if self.gpus == Gpus::Any { &part.place.gpus } else { &part.gpus }
     }
 
-    /// As in Slurm, a node's only task is not bound, and a task whose binding names no GPU gets the first.
+    /// As in Slurm, a node's only task is not bound.
     fn task_gpus(&self, part: &NodeTasks, local: u32) -> Vec<String> {
         let all = self.node_gpus(part);
-        let bound = if part.tasks == 1 { all.to_vec() } else { self.binding.select(all, local as usize) };
-        if bound.is_empty() { all.iter().take(1).cloned().collect() } else { bound }
+        if part.tasks == 1 { all.to_vec() } else { self.binding.select(all, local as usize) }
     }
 
-    fn warn_if_unbound(&self, task: &Task<'_>) {
-        let all = self.node_gpus(task.part);
-        if task.part.tasks > 1 && !all.is_empty() && self.binding.select(all, task.local as usize).is_empty() {
-            eprintln!("srun: warning: task {} is bound to none of the step's GPUs, and uses the first", task.rank);
+    /// Refuses a binding that leaves a task without a GPU. Slurm would give it the first, which another task has.
+    pub fn check_binding(&self) -> Result<(), SlurmError> {
+        for part in self.parts.iter().filter(|part| !self.node_gpus(part).is_empty()) {
+            if let Some(local) = (0..part.tasks).find(|local| self.task_gpus(part, *local).is_empty()) {
+                return Err(SlurmError::new(format!(
+                    "the GPU binding leaves task {local} of {} without any of the step's {} GPUs there: request more, \
+                     or share them with --gpu-bind=none",
+                    part.place.name,
+                    self.node_gpus(part).len()
+                )));
+            }
         }
+        Ok(())
     }
 
     /// The variables by which a task on this node sees only its GPUs, whatever the script has set.

@@ -9,6 +9,17 @@ use job_runtime::own_binary;
 const SYSTEM_DIRS: [&str; 3] = ["/usr/local/bin", "/usr/bin", "/bin"];
 const SHELLS: [&str; 5] = ["sh", "bash", "dash", "ksh", "zsh"];
 
+/// Where a script finds Slurm's commands.
+pub enum Links {
+    /// In this directory of `ares slurm-links`.
+    In(String),
+    /// Among those that each agent keeps, since a user of `ares submit` may have none.
+    OfNode,
+}
+
+/// The agent's directory with these links, relative to the attempt's.
+pub const NODE_LINKS: &str = "${ARES_ATTEMPT_DIR}/../../bin/slurm";
+
 /// The directory of `ares slurm-links`, unless every PATH has it.
 pub fn links_dir() -> Option<String> {
     let path = std::env::var_os("PATH")?;
@@ -31,11 +42,14 @@ pub(super) fn prepend_command(script: &str, command: &str) -> String {
     [header, command, body].concat()
 }
 
-/// Puts `dir` back on PATH wherever a shell script has just loaded the profile. Line numbers and directives are kept.
+/// Puts the links back on PATH wherever a shell script has just loaded the profile. Line numbers and directives are kept.
 ///
 /// BASH_ENV would avoid the edit, but only bash reads it, and module systems replace it in the profile.
-pub fn restore_after_profile(script: &str, dir: &str) -> String {
-    let restore = format!("PATH={}:$PATH", quoted([dir]));
+pub fn restore_after_profile(script: &str, links: &Links) -> String {
+    let restore = match links {
+        Links::In(dir) => format!("PATH={}:$PATH", quoted([dir])),
+        Links::OfNode => format!("PATH={NODE_LINKS}:$PATH"),
+    };
     let mut flags = shell_words(script);
     // A script may resubmit its own copy.
     if flags.next().is_none() || script.contains(&restore) {
@@ -76,8 +90,8 @@ mod tests {
         ] {
             let (script, expected) =
                 (case.split(['<', '>']).step_by(2).collect::<String>(), case.replace(['<', '>'], ""));
-            assert_eq!(restore_after_profile(&script, "/a b"), expected);
-            assert_eq!(restore_after_profile(&expected, "/a b"), expected);
+            assert_eq!(restore_after_profile(&script, &Links::In("/a b".to_owned())), expected);
+            assert_eq!(restore_after_profile(&expected, &Links::In("/a b".to_owned())), expected);
         }
     }
 }

@@ -1,8 +1,7 @@
 //! A batch job that does not get its submitter's environment gets a login's instead, including the `module` function.
 
-use client::submit::slurm_options::export_items;
-
 use super::command_path::{prepend_command, shell_words};
+use crate::options::values::export_items;
 
 /// These describe the job, so a profile must not replace them.
 const OF_JOB: &str =

@@ -8,3 +8,4 @@ pub mod login_environment;
 pub mod request;
 mod segment;
 mod size;
+pub mod translation;

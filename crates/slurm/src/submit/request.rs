@@ -9,13 +9,11 @@ use client::connect::feature_level::level;
 use client::connect::{shown_user, user};
 use client::exit::{Failure, in_one_line};
 use client::job::submission::{self, adapt_to_level};
-use client::job::{self, directory};
+use client::job::{self, JobArgs, directory};
 use client::output::humanize::spelled;
 use client::partitions;
-use client::settings::Start;
-use client::submit::directives::{merged, translated_directive};
-use client::submit::slurm_options::{self, SlurmOption, Translation, in_their_words, translated};
 use client::submit::slurm_site::SiteSettings;
+use client::submit::slurm_traits::SlurmTraits;
 use client::values::{optional_ms, size_mib};
 use job_runtime::slurm_env::{SLOTS_BY_CORES, TASK_SLOTS};
 use job_runtime::steps::task_setup::LIMITS;
@@ -23,21 +21,19 @@ use proto::error::DetailedError;
 use proto::{Client, v1};
 
 use super::size::Size;
+use super::translation::{self, counterparts, in_their_words};
 use super::{environment, exclusive, segment};
 use crate::error::SlurmError;
 use crate::format::times;
 use crate::options::constraint;
 use crate::options::getopt::{Line, Support};
-use crate::options::submit_options::{OWN, SHARED};
+use crate::options::submit_options::SHARED;
 use crate::options::values::{GpuOptions, node_counts, propagated_limits};
 use crate::query::job_view::{DEFAULT, NORMAL};
 use crate::query::lookup::{self, SlurmJobQuery};
 use crate::query::{labels, nodes};
 use crate::steps::distribution::Distribution;
 use crate::steps::gpu_binding::GpuBinding;
-
-/// Stands for `--exclusive` among the Ares options. Of the commands, only `ares run` knows it.
-const WHOLE_NODES: &str = "--srun-exclusive";
 
 /// What runs in the job.
 pub struct Program {
@@ -48,8 +44,24 @@ pub struct Program {
     pub words: Vec<String>,
 }
 
-/// The Ares options for a job. `name` is the default job name.
-pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, SlurmError> {
+/// A job in the terms of Ares.
+pub struct Translation {
+    /// Its options.
+    pub words: Vec<String>,
+    pub traits: SlurmTraits,
+}
+
+impl Translation {
+    pub fn parse(&self, command: &[String]) -> Result<JobArgs, Failure> {
+        let words = self.words.iter().map(String::as_str).chain(["--"]).chain(command.iter().map(String::as_str));
+        let mut job = job::parse(words).map_err(|error| Failure::usage(in_one_line(&error)))?;
+        job.slurm = Some(self.traits);
+        Ok(job)
+    }
+}
+
+/// `name` is the default job name.
+pub async fn translate(client: &Client, line: &Line, name: &str) -> Result<Translation, SlurmError> {
     let has_whole_nodes = line.has("exclusive") && level(client).await? >= 6;
     let emulates_exclusive = line.has("exclusive") && !has_whole_nodes;
     let needs_nodes = emulates_exclusive || line.has("segment") || Size::depends_on_cluster(line)?;
@@ -83,7 +95,7 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
     let site = SiteSettings::load()?;
     let mut words = environment::site_options(&site);
     words.extend(own(client, &explicit, name).await?);
-    words.extend(translation(theirs(&explicit))?);
+    words.extend(counterparts(&explicit)?);
     if let Some(minimum) = line.number("mincpus")? {
         let cores = taken(&mut words, "--cores=").parse().unwrap_or(1);
         words.push(format!("--cores={}", minimum.max(cores)));
@@ -98,11 +110,10 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
     if emulates_exclusive
         && !exclusive::take_all(&mut words, &machines, |node| exclusive::gpu_limit(&accounts, &account, node))
     {
-        eprintln!(
-            "ares: warning: --exclusive: too few nodes have the same size, so other jobs can use the rest of the larger ones"
-        );
+        return Err(SlurmError::new(
+            "--exclusive on nodes of several sizes needs feature level 6: choose one size with --constraint",
+        ));
     }
-    words.extend(has_whole_nodes.then(|| WHOLE_NODES.to_owned()));
     words.extend(preemption_options(line, &site)?);
     for option in ["ready", "stall-timeout", "stall-startup", "stall-pattern", "stall-file"] {
         words.extend(line.value(option).map(|value| format!("--{option}={value}")));
@@ -110,14 +121,20 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
     after_namesakes(client, &mut words).await?;
     words.extend(labels::options(line.value("comment"), size.tasks));
     // Where the cluster chooses the number of nodes, there may be several.
-    if !words.iter().any(|word| word == "--nodes=1") {
-        words.push("--once".to_owned());
-        words.extend(mixes_gpu_types(&words).then(|| "--mix-types".to_owned()));
+    if !words.iter().any(|word| word == "--nodes=1") && mixes_gpu_types(&words) {
+        words.push("--mix-types".to_owned());
     }
     within(&mut words, &chosen, accounts.max_limit_ms(&account))?;
     warn_in_time(&mut words)?;
-    words.extend(variables(line, size.tasks, &words).into_iter().map(|(name, value)| format!("--env={name}={value}")));
-    Ok(words)
+    // `--mem=0` and `--time=0` translate to no value, but override the site's defaults.
+    for (theirs, ours) in [("mem", "--mem="), ("time", "--time-limit=")] {
+        if line.has(theirs) && !words.iter().any(|word| word.starts_with(ours)) {
+            words.push(ours.to_owned());
+        }
+    }
+    let variables = variables(line, size.tasks, &words, has_whole_nodes);
+    words.extend(variables.into_iter().map(|(name, value)| format!("--env={name}={value}")));
+    Ok(Translation { words, traits: SlurmTraits { whole_nodes: has_whole_nodes } })
 }
 
 /// In Slurm, a request for GPUs without a type takes any on each node. The planner still prefers one type.
@@ -222,52 +239,57 @@ fn within(words: &mut Vec<String>, chosen: &[&v1::Partition], account_max_ms: u6
     Ok(())
 }
 
-/// Describes the job to the cluster. For a range of nodes, it finds the largest size that could start now.
+/// Describes the job to the cluster.
 pub async fn described(client: &Client, line: &Line, name: &str, program: Program) -> Result<v1::JobSpec, SlurmError> {
+    let line = with_node_count(client, line, name, &program).await?;
+    let job = smallest_job(client, &line, name, &program).await?;
+    job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
+    spec_of(client, &job).await
+}
+
+/// Replaces a range of nodes with the largest number that could start now, if there is one. Warns of ignored options.
+pub async fn with_node_count(client: &Client, line: &Line, name: &str, program: &Program) -> Result<Line, SlurmError> {
     for option in SHARED.iter().filter(|option| line.has(option.long)) {
         if let Support::Warns(reason) = option.here {
             eprintln!("ares: warning: --{} is ignored: {reason}", option.long);
         }
     }
-    let mut spec = smallest_spec(client, line, name, &program).await?;
-    if line.has("use-min-nodes") || line.has("gpus") {
-        return Ok(spec);
-    }
-    let smallest = spec.shape.as_ref().map_or(1, |shape| shape.nodes);
     let counts = node_counts(line)?;
+    let mut chosen = line.clone();
+    if counts.len() <= 1 || line.has("use-min-nodes") || line.has("gpus") {
+        return Ok(chosen);
+    }
+    let smallest = spec_of(client, &smallest_job(client, line, name, program).await?).await?;
+    let smallest = smallest.shape.map_or(1, |shape| shape.nodes);
     let mut larger = &counts[counts.partition_point(|count| *count <= smallest)..];
     while let Some(count) = larger.get(larger.len() / 2) {
         let mut line = line.clone();
         line.set("nodes", count);
         let middle = larger.len() / 2;
-        if let Ok(candidate) = smallest_spec(client, &line, name, &program).await
-            && let Ok(preview) = client.preview_job(v1::SubmitJobRequest::new(candidate.clone(), user())).await
+        if let Ok(job) = smallest_job(client, &line, name, program).await
+            && let Ok(spec) = spec_of(client, &job).await
+            && let Ok(preview) = client.preview_job(v1::SubmitJobRequest::new(spec, user())).await
             && !preview.parts.is_empty()
         {
-            (spec, larger) = (candidate, &larger[middle + 1..]);
+            (chosen, larger) = (line, &larger[middle + 1..]);
         } else {
             larger = &larger[..middle];
         }
     }
-    Ok(spec)
+    Ok(chosen)
 }
 
-async fn smallest_spec(client: &Client, line: &Line, name: &str, program: &Program) -> Result<v1::JobSpec, SlurmError> {
-    let options = [options(client, line, name).await?, program.words.clone()].concat();
-    let words = options.iter().map(String::as_str).filter(|word| *word != WHOLE_NODES).chain(["--"]);
-    let read = job::parse(words.chain(program.command.iter().map(String::as_str)));
-    let mut job = read.map_err(|error| in_theirs(Failure::usage(in_one_line(&error))))?;
+async fn smallest_job(client: &Client, line: &Line, name: &str, program: &Program) -> Result<JobArgs, SlurmError> {
+    let mut translation = translate(client, line, name).await?;
+    translation.words.extend_from_slice(&program.words);
+    let mut job = translation.parse(&program.command).map_err(in_theirs)?;
     job.attach(program.script.clone())?;
-    job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
-    let mut spec = job.spec(0, Some(Start::Here)).map_err(in_theirs)?;
-    spec.shape.get_or_insert_default().whole_nodes = options.iter().any(|word| word == WHOLE_NODES);
+    Ok(job)
+}
+
+async fn spec_of(client: &Client, job: &JobArgs) -> Result<v1::JobSpec, SlurmError> {
+    let mut spec = job.spec(0, None).map_err(in_theirs)?;
     job.resolve_with_cluster(client, &mut spec).await?;
-    // `--mem=0` and `--time=0` translate to no flag, but override the site's defaults.
-    for (option, key) in [("mem", "mem"), ("time", "time-limit")] {
-        spec.explicit_options.extend(line.has(option).then(|| key.to_owned()));
-    }
-    let is_in_job = std::env::var_os("ARES_JOB_ID").is_some();
-    environment::keep_submitters(&mut spec.body.get_or_insert_default().env, &options, is_in_job);
     adapt_to_level(client, &mut spec).await?;
     Ok(spec)
 }
@@ -281,46 +303,9 @@ pub fn in_theirs(failure: Failure) -> SlurmError {
     Failure { message: in_their_words(&failure.message), advice: in_their_words(&failure.advice), ..failure }.into()
 }
 
-fn slurm_option(name: &str, value: &str) -> SlurmOption {
-    SlurmOption { name: format!("--{name}"), value: value.to_owned(), at: 0..0 }
-}
-
-/// The Slurm options that have a direct Ares equivalent.
-fn theirs(line: &Line) -> Vec<SlurmOption> {
-    let counts = |name: &str| {
-        let here = SHARED.iter().find(|option| option.long == name).map(|option| option.here);
-        !OWN.contains(&name) && matches!(here, Some(Support::Yes | Support::But(_))) || name == "array"
-    };
-    let options = line.options.iter().filter(|one| counts(one.name));
-    let options = options.filter(|one| !["help", "quiet"].contains(&one.name));
-    // Templates leave options empty, which Slurm takes as not given.
-    let may_be_empty =
-        ["account", "constraint", "dependency", "exclude", "gres", "licenses", "mail-user", "nodelist", "reservation"];
-    options
-        .filter(|one| !may_be_empty.contains(&one.name) || line.value(one.name) != Some(""))
-        .map(|one| slurm_option(one.name, one.value.as_deref().unwrap_or(if one.name == "nice" { "100" } else { "" })))
-        .collect()
-}
-
-/// Translates Slurm options to Ares options.
-fn translation(options: Vec<SlurmOption>) -> Result<Vec<String>, SlurmError> {
-    let mut wishes = Vec::new();
-    for (theirs, fate) in translated(options, &[]) {
-        match fate {
-            Translation::Same(words) => {
-                wishes.extend(words.into_iter().map(|word| translated_directive(word, &theirs)))
-            }
-            Translation::Lacking(near) => {
-                return Err(SlurmError::new(format!("{} is not supported: {near}", theirs.name)));
-            }
-        }
-    }
-    Ok(merged(vec![wishes]).into_iter().flat_map(|wish| wish.words).collect())
-}
-
 /// The options of Ares for those that have no counterpart.
 async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, SlurmError> {
-    let mut words = ["--rank-variables=off", "--gpu-ids=index", "--compat=slurm"].map(str::to_owned).to_vec();
+    let mut words = ["--rank-variables=off", "--gpu-ids=index"].map(str::to_owned).to_vec();
     if !line.has("job-name") {
         words.push(format!("--name={name}"));
     }
@@ -350,10 +335,8 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Sl
         .rfind(|option| option.name.ends_with("requeue"))
         .is_some_and(|last| last.name == "no-requeue")
     {
-        match level(client).await? {
-            3.. => words.push("--no-requeue".to_owned()),
-            _ => eprintln!("ares: warning: --no-requeue is ignored below feature level 3"),
-        }
+        // Without the retries of `ares submit` too: such a script must not run twice.
+        words.extend(["--no-requeue", "--retries=0"].map(str::to_owned));
     }
     GpuBinding::from_line(line)?;
     Distribution::from_line(line)?;
@@ -362,7 +345,7 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Sl
 
 /// Translates an `--export` value such as `ALL,A=1`. In Slurm, naming variables exports only those.
 fn exported(value: &str) -> Vec<String> {
-    let words = slurm_options::exported(value);
+    let words = translation::exported(value);
     let named = words.iter().find_map(|word| word.strip_prefix("--export="));
     let all = match named {
         Some("all") => "all".to_owned(),
@@ -385,7 +368,7 @@ pub fn point(text: &str) -> Result<String, SlurmError> {
 }
 
 /// The variables that only the submission knows. `words`: the options of Ares.
-fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, String)> {
+fn variables(line: &Line, tasks: Option<u32>, words: &[String], has_whole_nodes: bool) -> Vec<(String, String)> {
     let ours = |option: &str, none: &str| {
         let value = words.iter().rev().find_map(|word| word.strip_prefix(option)).unwrap_or(none);
         Some(value.to_owned())
@@ -395,7 +378,6 @@ fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, 
     let mib = |option: &str| Some(size_mib("--mem", line.value(option)?).ok()?.to_string());
     let here = directory::current().map(|here| here.display().to_string()).ok();
     let partition = format!("--label={}=", partitions::LABEL);
-    let has_whole_nodes = words.iter().any(|word| word == WHOLE_NODES);
     let requested_gpus = ours("--gpus-per-node=", "0").filter(|count| has_whole_nodes && count != "0");
     let slots = || {
         if has_whole_nodes {
@@ -478,14 +460,6 @@ mod tests {
     }
 
     #[test]
-    fn sbatch_options_translate_to_ares_options() {
-        let translate = |options: &[(&'static str, &str)]| translation(theirs(&line(options)));
-        let words = translate(&[("time", "5"), ("gres", "gpu:2"), ("hint", "nomultithread"), ("nodes", "1")]);
-        assert_eq!(words.map(|words| words.join(" ")).as_deref(), Ok("--time-limit=5m --gpus-per-node=2 --nodes=1"));
-        assert!(translate(&[("gres", "mps:50")]).is_err());
-    }
-
-    #[test]
     fn an_export_list_translates_to_export_and_env_options() {
         assert_eq!(exported("ALL,A=1"), ["--export=all", "--env=A=1"]);
         assert_eq!(exported("All,A='1,2',B=it's,C="), ["--export=all", "--env=A='1,2'", "--env=B=it's", "--env=C="]);
@@ -501,13 +475,13 @@ mod tests {
     fn a_batch_scripts_slurm_variables_reflect_its_submit_options() {
         let options = [("nodes", "2"), ("cpus-per-task", "4"), ("array", "1-9:4")];
         let words = ["--tenant=lab", "--label=partition=gpu"].map(str::to_owned);
-        let set: HashMap<String, String> = variables(&line(&options), None, &words).into_iter().collect();
+        let set: HashMap<String, String> = variables(&line(&options), None, &words, false).into_iter().collect();
         let has = |name: &str| set.get(name).map(String::as_str);
         assert_eq!([has("SLURM_NTASKS"), has("SLURM_CPUS_PER_TASK")], [None, Some("4")]);
         assert_eq!([has("SLURM_ARRAY_TASK_MAX"), has("SLURM_ARRAY_TASK_STEP")], [Some("9"), Some("4")]);
         assert_eq!([has("SLURM_JOB_PARTITION"), has("SLURM_JOB_ACCOUNT")], [Some("gpu"), Some("lab")]);
         assert_eq!(has("SLURM_JOB_QOS"), Some("normal"));
-        let uneven = variables(&line(&[("array", "1-2,7")]), None, &[]);
+        let uneven = variables(&line(&[("array", "1-2,7")]), None, &[], false);
         assert!(uneven.contains(&("SLURM_ARRAY_TASK_STEP".to_owned(), "1".to_owned())));
     }
 

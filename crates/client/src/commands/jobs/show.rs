@@ -96,12 +96,13 @@ pub fn run(args: Args, global: Global) -> Outcome {
         if global.output == Format::Table {
             if job.result.is_some() {
                 let policy = client.get_policy(v1::GetPolicyRequest { read }).await.unwrap_or_default();
-                if let Some(line) = resubmit::line(&job, policy.lease_ms) {
+                if resubmit::is_possible(&job) {
                     more.push(("Again", resubmit::command(&job)));
+                }
+                if let Some(line) = resubmit::line(&job, policy.lease_ms) {
                     more.push(("  afresh", line));
                     more.extend(resubmit::without(&job).map(|names| ("  without", names)));
                     more.extend(resubmit::parents(&job).map(|after| ("  without", after)));
-                    more.extend(resubmit::whole_nodes(&job).map(|option| ("  without", option)));
                     more.extend(resubmit::environment(&job).map(|detail| ("  activate", detail)));
                 }
             }

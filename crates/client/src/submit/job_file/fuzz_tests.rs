@@ -9,24 +9,17 @@ use crate::exit::Failure;
 use crate::input::excerpt::Source;
 use crate::output::humanize::quoted;
 use crate::submit::directives::parse_directives;
+use crate::submit::script_lines::{Mark, directive_words};
 
-/// The mark of a line, a form of an option there, and the option of Ares that it stands for.
-const FORMS: [(&str, &str, &str); 15] = [
-    ("#ARES", "--name=", "--name"),
-    ("#ARES", "-J", "--name"),
-    ("#SBATCH", "--job-name ", "--name"),
-    ("#ARES", "-D ", "--chdir"),
-    ("#SBATCH", "--chdir=", "--chdir"),
-    ("#SBATCH", "-D", "--chdir"),
-    ("#ARES", "--tenant ", "--tenant"),
-    ("#SBATCH", "--account=", "--tenant"),
-    ("#SBATCH", "-A ", "--tenant"),
-    ("#ARES", "--constraint=", "--constraint"),
-    ("#SBATCH", "-C", "--constraint"),
-    ("#ARES", "--output ", "--stdout"),
-    ("#ARES", "-o", "--stdout"),
-    ("#SBATCH", "--output=", "--stdout"),
-    ("#SBATCH", "-o ", "--stdout"),
+/// A form of an option in a line, and the option of Ares that it stands for.
+const FORMS: [(&str, &str); 7] = [
+    ("--name=", "--name"),
+    ("-J", "--name"),
+    ("-D ", "--chdir"),
+    ("--tenant ", "--tenant"),
+    ("--constraint=", "--constraint"),
+    ("--output ", "--stdout"),
+    ("-o", "--stdout"),
 ];
 /// Parts of values, with all that means something in a line.
 const PIECES: [&str; 14] = ["a", "B7", " ", "#", " # ", "'", "\"", "\\", "$x", "`", "=", "-", "ü", "\u{a0}"];
@@ -36,23 +29,22 @@ const BREAKS: [&str; 16] =
 
 /// A script, and the options of Ares that its lines stand for.
 fn draw(rng: &mut StdRng) -> (String, Vec<String>) {
-    let (mut text, mut wanted, mut last) = ("#!/bin/sh".to_owned(), Vec::new(), "");
+    let (mut text, mut wanted) = ("#!/bin/sh".to_owned(), Vec::new());
     let mut options = ["--name", "--chdir", "--tenant", "--constraint", "--stdout"];
     options.shuffle(rng);
     for ours in options {
         let forms: Vec<_> = FORMS.iter().filter(|(.., option)| *option == ours).collect();
-        let (mark, form, _) = *forms[rng.random_range(0..forms.len())];
+        let (form, _) = *forms[rng.random_range(0..forms.len())];
         let pieces = rng.random_range(0..6);
         let value: String =
             std::iter::once("x").chain((0..pieces).map(|_| PIECES[rng.random_range(0..PIECES.len())])).collect();
         text += &match rng.random_range(0..4) {
-            0 | 1 if last == mark => "\t".to_owned(),
-            0 => format!("  # it's\n\n{mark} "),
-            _ => format!("\n{mark}\t"),
+            0 | 1 if !wanted.is_empty() => "\t".to_owned(),
+            0 => "  # it's\n\n#ARES ".to_owned(),
+            _ => "\n#ARES\t".to_owned(),
         };
         text += &format!("{form}{}", quoted([&value]));
         wanted.push(format!("{ours}={value}"));
-        last = mark;
     }
     (text + "\ntrue\n", wanted)
 }
@@ -97,9 +89,8 @@ fn random_directives_parse_to_the_expected_options_in_any_encoding() {
         fs::write(&path, saved(&text, &mut rng)).expect("a file");
         let source = Source::read(&path.display().to_string()).unwrap_or_else(|refusal| panic!("{seed}: {refusal:?}"));
         assert_eq!(source.text, text, "seed {seed}");
-        let found =
-            parse_directives(&source, &[], &[]).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal:?}\n{text}"));
-        let mut words: Vec<String> = found.wishes.into_iter().flat_map(|wish| wish.words).collect();
+        let found = parse_directives(&source).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal:?}\n{text}"));
+        let mut words: Vec<String> = found.into_iter().flat_map(|wish| wish.words).collect();
         words.sort();
         wanted.sort();
         assert_eq!(words, wanted, "seed {seed}:\n{text}");
@@ -116,7 +107,9 @@ fn corrupted_scripts_and_job_files_never_panic_the_parser() {
     for seed in 0..300 {
         let mut rng = StdRng::seed_from_u64(seed);
         let text = broken(draw(&mut rng).0.replacen("#!/bin/sh\n", LINES, 1), &mut rng);
-        judge(parse_directives(&Source { name: "job.sh".into(), text: text.clone() }, &[], &[]), seed, &text);
+        let source = Source { name: "job.sh".into(), text: text.clone() };
+        judge(parse_directives(&source), seed, &text);
+        judge(directive_words(&source, Mark::Slurm), seed, &text);
         let text = broken(FILE.to_owned(), &mut rng);
         fs::write(&path, &text).expect("a file");
         judge(JobFile::read(&path.display().to_string()), seed, &text);

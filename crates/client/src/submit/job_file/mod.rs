@@ -11,8 +11,9 @@ pub mod schema;
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::command_line::Line;
-use super::directives::{Directive, ScriptDirectives, goes_before, merged, parse_directives};
+use super::command_line::{Line, parse_options};
+use super::directives::{Directive, goes_before, merged, parse_directives};
+use super::script_lines::{Mark, directive_words};
 use crate::config;
 use crate::exit::{Failure, in_one_line};
 use crate::input::excerpt::Source;
@@ -31,10 +32,32 @@ pub struct ExpandedArgs {
     /// The text of the script that travels with the job; empty = none.
     pub script: String,
     pub context: FileContext,
-    /// What the user should know about the lines of a script.
-    pub remarks: Vec<String>,
+    /// A script with `#SBATCH` lines. Its job comes from their translation, and not from `words`.
+    pub slurm: Option<SlurmScript>,
     /// Each file's directives.
     files: Vec<(Source, Vec<Directive>)>,
+}
+
+/// A script with `#SBATCH` lines, and the options of Ares around it.
+#[derive(Debug)]
+pub struct SlurmScript {
+    pub source: Source,
+    /// Its path and arguments.
+    pub operands: Vec<String>,
+    /// From `ares.toml` and the job file. The `#SBATCH` lines override them.
+    pub defaults: Vec<Directive>,
+    /// From `#ARES` lines and the command line. They override the `#SBATCH` lines.
+    pub overrides: Vec<Directive>,
+    pub caller: Caller,
+}
+
+/// The commands that take such a script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caller {
+    Submit,
+    Run,
+    /// `ares run --pty`.
+    Terminal,
 }
 
 /// Completes what the user typed. Words that can't be read are left to the parser that comes next.
@@ -59,8 +82,7 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
     let has = |wanted: &str| names.iter().any(|name| name == wanted);
     let is_dev = line.command.get_name() == "dev";
     let is_daemon = is_dev && file.is_none() && line.next == words.len();
-    let mut warnings = Vec::new();
-    let mut project = if has("no-project") || has("help") || is_daemon { None } else { project::find(&mut warnings)? };
+    let mut project = if has("no-project") || has("help") || is_daemon { None } else { project::find()? };
     let mut options = words[line.verb + 1..line.next].to_vec();
     for upload in explicit.iter().filter(|one| one.name() == "upload" && !has("help")) {
         if upload.value.is_some() {
@@ -86,7 +108,7 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
     let prefix = quoted(&words[1..line.next]);
     let mut command = match Command::typed(&prefix, &words[line.next..])? {
         Some(command) => command,
-        None if files.is_empty() && warnings.is_empty() => return Ok(None),
+        None if files.is_empty() => return Ok(None),
         None => Command { words: words[line.next..].to_vec(), ..Command::default() },
     };
     for file in files.iter().rev() {
@@ -96,14 +118,25 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
         }
     }
     context.script_path = command.path;
-    let left_out: Vec<String> =
-        values("leave-out").iter().flat_map(|names| names.split(',')).map(str::to_owned).collect();
-    let ScriptDirectives { wishes, mut remarks } = match &command.script {
-        Some(script) => parse_directives(script, &names, &left_out)?,
-        None => ScriptDirectives::default(),
-    };
-    if has("quiet") {
-        remarks.clear();
+    let mut wishes = Vec::new();
+    let mut slurm = None;
+    if let Some(script) = &command.script {
+        wishes = parse_directives(script)?;
+        // Refuses misplaced lines, also if there are no others.
+        directive_words(script, Mark::Slurm)?;
+        if Mark::Slurm.is_in(&script.text) && !has("help") {
+            let mut operands = command.words[1..].to_vec();
+            if let Some(path) = &context.script_path {
+                operands[0] = path.display().to_string();
+            }
+            slurm = Some(SlurmScript {
+                source: script.clone(),
+                operands,
+                defaults: merged(files.iter().map(|file| file.wishes.clone()).collect()),
+                overrides: merged(vec![wishes.clone(), typed_job_options(line, &options)?]),
+                caller: slurm_caller(line, has("pty"), &script.name)?,
+            });
+        }
     }
     let script = command.script.clone().map(|script| (script, wishes));
     let files: Vec<(Source, Vec<Directive>)> =
@@ -115,17 +148,9 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
     let title =
         command.title.filter(|_| !names.iter().chain(wishes.iter().map(|wish| &wish.option)).any(|it| it == "name"));
     let counting = wishes.iter().filter(|wish| !goes_before(line, &explicit, wish)).flat_map(|wish| &wish.words);
-    let requests_gpus = counting.clone().any(|word| word.starts_with("--gpus") || word.starts_with("--gpu-mem"))
-        || has("gpus")
-        || has("gpus-per-node")
-        || has("gpu-mem");
-    let with_gpus =
-        files.iter().find(|(_, wishes)| wishes.iter().any(|wish| wish.option == "gpus" || wish.option == "gpu-mem"));
-    if let Some((source, _)) = with_gpus.filter(|_| !requests_gpus) {
-        warnings
-            .push(format!("--nodes overrides gpus in {}, so the job gets no GPUs. Add --gpus-per-node.", source.name));
+    if slurm.is_none() && !has("gpus") && !has("gpus-per-node") && !has("gpu-mem") {
+        check_gpus_remain(&files, counting.clone())?;
     }
-    remarks.extend(warnings);
     let completed = words[..=line.verb]
         .iter()
         .cloned()
@@ -135,7 +160,51 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
         .chain(command.words);
     let words = completed.map(OsString::from).collect();
     let script = command.script.map(|script| script.text).unwrap_or_default();
-    Ok(Some(ExpandedArgs { words, script, context, remarks, files }))
+    Ok(Some(ExpandedArgs { words, script, context, slurm, files }))
+}
+
+/// `--nodes` displaces a weaker total of GPUs, which would leave the job without any.
+fn check_gpus_remain<'a>(
+    files: &[(Source, Vec<Directive>)],
+    mut counting: impl Iterator<Item = &'a String>,
+) -> Result<(), Failure> {
+    if counting.any(|word| word.starts_with("--gpus") || word.starts_with("--gpu-mem")) {
+        return Ok(());
+    }
+    for (source, wishes) in files {
+        let mut totals = wishes.iter().filter(|wish| wish.option == "gpus" || wish.option == "gpu-mem");
+        if let Some(total) = totals.find(|wish| wish.values().any(|value| !["", "0"].contains(&value.as_str()))) {
+            return Err(source
+                .error_at(&total.at, "--nodes overrides this, so the job would get no GPUs")
+                .advise("add --gpus-per-node N, or --gpus-per-node 0 for none"));
+        }
+    }
+    Ok(())
+}
+
+/// The options of the command line that describe the job, each validated as one of Ares.
+fn typed_job_options(line: &Line, options: &[String]) -> Result<Vec<Directive>, Failure> {
+    let definitions = job::definitions();
+    let mut typed = Vec::new();
+    for option in parse_options(&line.command, options).0 {
+        if definitions.get_arguments().any(|known| known.get_long() == Some(option.name())) {
+            let directive = Directive::from(&option);
+            validate(&directive)?;
+            typed.push(directive);
+        }
+    }
+    Ok(typed)
+}
+
+fn slurm_caller(line: &Line, has_terminal: bool, script: &str) -> Result<Caller, Failure> {
+    let advice = match line.command.get_name() {
+        "submit" => return Ok(Caller::Submit),
+        "run" if has_terminal => return Ok(Caller::Terminal),
+        "run" => return Ok(Caller::Run),
+        "dev" => "start ares dev without a command, then use ares run from another shell",
+        _ => "write the service's options as #ARES lines, and remove the #SBATCH lines",
+    };
+    Err(Failure::usage(format!("{script} has #SBATCH lines, which only ares submit and ares run read")).advise(advice))
 }
 
 /// In `--upload python3 train.py`, the option at `at` takes the program for its directory.
@@ -168,13 +237,16 @@ fn check_persist_value(words: &[String], at: usize) -> Result<(), Failure> {
 
 /// Validates one directive alone, so that an error can name its location.
 fn judge(source: &Source, wish: &Directive) -> Result<(), Failure> {
+    validate(wish).map_err(|failure| at(source, wish, failure))
+}
+
+fn validate(wish: &Directive) -> Result<(), Failure> {
     let required = ["max-price", "data", "return-after"].contains(&wish.option.as_str()).then_some("--anywhere");
     let words = wish.words.iter().map(String::as_str).chain(required).chain(["--", "true"]);
-    let judged = match job::parse(words) {
+    match job::parse(words) {
         Ok(job) => job.spec(0, Some(Start::Fresh)).map(drop),
         Err(error) => Err(Failure::usage(in_one_line(&error))),
-    };
-    judged.map_err(|failure| at(source, wish, failure))
+    }
 }
 
 /// Adds the place of an option to its error.
@@ -227,21 +299,21 @@ mod tests {
 
     #[test]
     fn script_directives_become_options_and_the_command_line_overrides_them() {
-        let script = "#!/bin/sh\n#SBATCH --gres=gpu:2 -t 10\n#ARES -e A=1\ntrue\n";
+        let script = "#!/bin/sh\n#ARES --gpus 2 -t 10m\n#ARES -e A=1\ntrue\n";
         let with = |typed: &str| line(&[("job.sh", script)], typed).map(|(words, _)| words);
         for (typed, wanted) in [
             ("submit HERE/job.sh --lr 1 -c", "submit --gpus=2 --time-limit=10m --env=A=1 -- job.sh --lr 1 -c"),
             ("-o json run -t 5m -e A=2 HERE/job.sh", "-o json run --gpus=2 --env=A=1 -t 5m -e A=2 -- job.sh"),
-            ("submit --nodes 2 HERE/job.sh", "submit --gpus-per-node=2 --time-limit=10m --env=A=1 --nodes 2 -- job.sh"),
             ("service deploy -t 5m dev HERE/job.sh", "service deploy dev --gpus=2 --env=A=1 -t 5m -- job.sh"),
             ("submit --gpus 1 -- HERE/job.sh", "submit --gpus 1 -- HERE/job.sh"),
         ] {
             assert_eq!(with(typed).as_deref(), Ok(wanted), "{typed}");
         }
+        assert!(with("submit --nodes 2 HERE/job.sh").is_err(), "the job would lose its GPUs");
         let other_command = ["ares", "queue", "--name", "submit"].map(OsString::from);
         assert_eq!(expand_args(other_command.to_vec()).ok().map(|args| args.words), Some(other_command.to_vec()));
         assert_eq!(line(&[("job.sh", script)], "submit HERE/job.sh").map(|(_, script)| script).as_deref(), Ok(script));
-        let with_file = "#!/bin/bash\n#SBATCH -o %j.out -e %j.err -t 10 --signal=B:USR1@60\ntrue\n";
+        let with_file = "#!/bin/bash\n#ARES -o %j.out --stderr %j.err -t 10m --signal=B:USR1@60\ntrue\n";
         let typed = line(&[("job.sh", with_file)], "run --pty HERE/job.sh").map(|(words, _)| words);
         assert_eq!(
             typed.as_deref(),
@@ -286,7 +358,11 @@ mod tests {
                 "#!/bin/sh\n#ARES --mem lots\n",
                 "HERE/a.sh, line 2, column 7: --mem \"lots\" is not a valid memory size",
             ),
-            ("a.sh", "#!/bin/sh\n#SBATCH -d singleton\n", "line 2, column 9: --after does not support \"singleton\""),
+            (
+                "a.sh",
+                "#!/bin/sh\n#ARES --after singleton\n",
+                "line 2, column 7: --after does not support \"singleton\"",
+            ),
             ("a.sh", "#!/bin/sh\n#ARES --nodes 0\n", "line 2, column 7: invalid value '0' for '--nodes <N>'"),
             ("a.sh", "#!/bin/sh\n#ARES --gpus 2 --nodes 2\n", "line 2, column "),
             ("a.sh", "true\n", "HERE/a.sh does not start with an interpreter line, such as #!/bin/bash"),

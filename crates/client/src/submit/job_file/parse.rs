@@ -8,10 +8,10 @@ use crate::exit::Failure;
 use crate::input::excerpt::Source;
 use crate::job::definitions;
 use crate::settings::{Start, parse_start};
-use crate::submit::directives::{ADDED, Directive};
+use crate::submit::directives::{ADDED, Directive, advice_for_removed};
 
 /// Options that are about files of the command line.
-const NO_KEYS: [&str; 4] = ["file", "no-project", "leave-out", "help"];
+const NO_KEYS: [&str; 3] = ["file", "no-project", "help"];
 
 #[derive(Debug, Default)]
 pub struct JobFile {
@@ -58,6 +58,9 @@ impl JobFile {
 
 /// The flags for an entry that is a job option.
 pub fn directive(source: &Source, definitions: &clap::Command, entry: &Entry<'_>) -> Result<Directive, Failure> {
+    if let Some(advice) = advice_for_removed(&entry.name()) {
+        return Err(source.error_at(&entry.span(), format!("unknown key {:?}", entry.name())).advise(advice));
+    }
     let (option, name) = (entry.option(source, &keys(definitions).collect::<Vec<_>>(), "submit")?, entry.name());
     let words = match &entry.value {
         Value::Table(table) if ADDED.contains(&name.as_str()) => {

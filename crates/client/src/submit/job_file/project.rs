@@ -16,22 +16,20 @@ pub const FILE_NAME: &str = "ares.toml";
 const PATH_KEYS: [&str; 6] = ["chdir", "upload", "env-file", "each-line", "from-json", "mount"];
 
 /// Reads the nearest project file. It decides what runs under the user's name, so one that another user could have
-/// written is skipped with a warning, and hides none above it.
-pub(super) fn find(warnings: &mut Vec<String>) -> Result<Option<JobFile>, Failure> {
+/// written is refused.
+pub(super) fn find() -> Result<Option<JobFile>, Failure> {
     let Ok(here) = directory::current() else { return Ok(None) };
-    for root in here.ancestors().filter(|dir| dir.join(FILE_NAME).is_file()) {
-        let path = root.join(FILE_NAME);
-        let name = visible(&path.display().to_string());
-        let file =
-            open_if_trusted(&path).map_err(|error| Failure::new(FAILURE, format!("cannot read {name}: {error}")))?;
-        if let Some(file) = file {
-            let mut project = JobFile::parse(Source::from_reader(&name, file)?)?;
-            resolve_paths(&mut project, root);
-            return Ok(Some(project));
-        }
-        warnings.push(format!("Ignoring {name}: it must be owned by you and not be world-writable."));
-    }
-    Ok(None)
+    let Some(root) = here.ancestors().find(|dir| dir.join(FILE_NAME).is_file()) else { return Ok(None) };
+    let path = root.join(FILE_NAME);
+    let name = visible(&path.display().to_string());
+    let file = open_if_trusted(&path).map_err(|error| Failure::new(FAILURE, format!("cannot read {name}: {error}")))?;
+    let Some(file) = file else {
+        return Err(Failure::usage(format!("{name} must be owned by you and not be world-writable"))
+            .advise(format!("add --no-project to do without it, and also --file {name} if you trust it")));
+    };
+    let mut project = JobFile::parse(Source::from_reader(&name, file)?)?;
+    resolve_paths(&mut project, root);
+    Ok(Some(project))
 }
 
 /// The directory that the project uploads, which is also that of a bare `--upload`.
@@ -41,9 +39,7 @@ pub(super) fn upload_dir(project: &JobFile) -> Option<String> {
 
 /// The directory that the nearest project uploads, and its files of variables.
 pub fn upload_defaults() -> Result<(Option<String>, Vec<String>), Failure> {
-    let mut warnings = Vec::new();
-    let project = find(&mut warnings)?;
-    warnings.iter().for_each(|warning| eprintln!("{warning}"));
+    let project = find()?;
     Ok(project.map(|mut project| (upload_dir(&project), take_defaults(&mut project).env_files)).unwrap_or_default())
 }
 

@@ -16,7 +16,7 @@ use crate::submit::job_file::project;
 /// `resubmit` defines these itself, since older clusters support them too.
 const OWN_OPTIONS: [&str; 2] = ["time-limit", "mem"];
 /// Options that would redefine the tasks, or that only concern files.
-const UNSUPPORTED: [&str; 5] = ["array", "each-line", "from-json", "file", "leave-out"];
+const UNSUPPORTED: [&str; 4] = ["array", "each-line", "from-json", "file"];
 /// The value of a bare `--upload` until the project is read. No argument can contain it.
 const DEFAULT_UPLOAD: &str = "\0";
 
@@ -154,8 +154,13 @@ impl Overrides {
         if !self.has("chdir") && body.cwd == old_body.cwd {
             body.cwd_inode = old_body.cwd_inode;
         }
-        let v1::Attached { script, items, json_items, known_as, .. } = old_body.attached.unwrap_or_default();
+        let v1::Attached { script, items, json_items, known_as, once, slurm, .. } =
+            old_body.attached.unwrap_or_default();
+        // A batch script that gets more nodes still runs once.
+        let has_grown = old.shape.as_ref().is_some_and(|shape| shape.nodes == 1) && self.has("nodes");
         let attached = v1::Attached {
+            once: once || slurm && has_grown,
+            slurm,
             script: if self.command.is_empty() { script } else { String::new() },
             known_as: if self.has("name") { String::new() } else { known_as },
             items,
@@ -164,7 +169,7 @@ impl Overrides {
         };
         spec.shape.get_or_insert_default().whole_nodes = old.shape.as_ref().is_some_and(|shape| shape.whole_nodes);
         // A batch script for one node could not use GPUs on others.
-        if attached.once && self.has("gpus") && old.shape.is_some_and(|shape| shape.nodes == 1) {
+        if (once || slurm) && self.has("gpus") && old.shape.is_some_and(|shape| shape.nodes == 1) {
             spec.shape.get_or_insert_default().nodes = 1;
         }
         body.attached = (attached != v1::Attached::default()).then_some(attached);
