@@ -175,11 +175,6 @@ pub fn output_file_prefix(stream: &str) -> String {
     format!("{OUTPUT_FILE_NOTICE}{stream} is in ")
 }
 
-/// The file, the node and the error, if this line says that an output file could not be opened.
-pub fn unwritable_output_file(line: &str) -> Option<&str> {
-    Some(line.strip_prefix(OUTPUT_FILE_NOTICE)?.split_once(" stays in this log, since ")?.1)
-}
-
 /// Whether the agent wrote this line of a job's log.
 pub fn is_log_notice(line: &str) -> bool {
     ["[ares: ", "slurmstepd: error: *** JOB ", OUTPUT_FILE_NOTICE].iter().any(|prefix| line.starts_with(prefix))

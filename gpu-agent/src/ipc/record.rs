@@ -81,10 +81,15 @@ pub struct Spec {
     /// Bytes of output that are kept whole; 0 = all.
     #[serde(default)]
     pub output_limit: u64,
-    /// Inode of `cwd` where the job was submitted; if it differs here, the rank starts in `own_dir`. 0 = start in `cwd`
-    /// or fail.
+    /// Inode of `cwd` where the job was submitted; 0 = any directory at that path will do.
     #[serde(default)]
     pub cwd_inode: u64,
+    /// If false, the rank starts in `own_dir` where the directory with that inode is missing.
+    #[serde(default)]
+    pub needs_directory: bool,
+    /// If false, the rank starts without an activated environment that is missing.
+    #[serde(default)]
+    pub needs_environment: bool,
     /// The attempt's own directory, as the rank sees it.
     #[serde(default)]
     pub own_dir: PathBuf,
@@ -94,7 +99,7 @@ pub struct Spec {
     /// This machine's name.
     #[serde(default)]
     pub node: String,
-    /// Whether the rank's log starts with notices about a missing directory or environment. Set for one rank per node.
+    /// Whether the rank's log starts with notices about what this node lacks. Set for one rank per node.
     #[serde(default)]
     pub tells: bool,
     /// From the leader, for the start of the rank's output.
@@ -341,9 +346,9 @@ pub struct ResourceUsage {
     /// From its command's start to its end.
     #[serde(default)]
     pub run_ms: u64,
-    /// It failed after it had needed more memory than its limit.
+    /// One of its processes was killed at its memory limit.
     pub out_of_memory: bool,
-    /// One of its processes was killed for lack of memory, whether it failed or not.
+    /// One of its processes was killed for lack of memory, its own or the node's.
     #[serde(default)]
     pub oom_killed: bool,
 }
@@ -675,6 +680,8 @@ mod tests {
             files: 0,
             output_limit: 0,
             cwd_inode: 0,
+            needs_directory: true,
+            needs_environment: true,
             own_dir: PathBuf::new(),
             mounted_work: Some("/w".into()),
             node: String::new(),

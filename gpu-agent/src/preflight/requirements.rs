@@ -12,7 +12,7 @@ use rustix::fs::{Access, StatVfsMountFlags, access, fstatvfs};
 use serde::{Deserialize, Serialize};
 
 use crate::job::working_dir::is_image_dir;
-use crate::job::{attachments, environment, exec_diagnosis, working_dir};
+use crate::job::{activation, attachments, environment, exec_diagnosis, working_dir};
 
 /// Something that a job needs and this node lacks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,9 +52,9 @@ fn of_directory(body: &v1::JobBody, whose: (&str, &str)) -> Option<UnmetRequirem
         return None;
     }
     let why = match working_dir::open(cwd, body.cwd_inode, whose) {
-        Err(why) => why,
+        Err(unavailable) => unavailable.why,
         Ok(dir) => match access(cwd, Access::EXEC_OK) {
-            Err(error) => working_dir::closed(cwd, whose, &error.into()),
+            Err(error) => working_dir::closed(cwd, whose, error.into()).why,
             // A job that names its directory may only read there.
             Ok(()) if body.cwd_inode != 0 && is_read_only(&dir) => format!("{} is read-only on {}", body.cwd, whose.1),
             Ok(()) => return None,
@@ -74,9 +74,8 @@ fn of_path(body: &v1::JobBody, node: &str, program_dir: &Path) -> Option<UnmetRe
     let path = env.entry("PATH".to_owned());
     let path = path.or_insert_with(|| std::env::var("PATH").unwrap_or_else(|_| environment::PATH.to_owned()));
     crate::job::ares_on_path::append(path, program_dir);
-    if let Some(name) = working_dir::settle(&mut env) {
-        let why = format!("the environment {name} is not on {node}");
-        return Some(UnmetRequirement { what: format!("environment {name}"), why });
+    if let Err(missing) = activation::activate(&mut env, false) {
+        return Some(UnmetRequirement { what: format!("environment {}", missing.name), why: missing.describe(node) });
     }
     let program = program(body, OsStr::new(&env["PATH"]))?;
     let place = if program.contains('/') { "" } else { " in PATH" };

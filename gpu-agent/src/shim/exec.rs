@@ -28,9 +28,9 @@ use super::stdio::job_files::{self, Sinks};
 use super::stdio::{output, redirect};
 use crate::ipc::record::{Failure, Group, Spec};
 use crate::job::recorded_checkpoint::RecordedCheckpoint;
-use crate::job::{exec_diagnosis, rocm, working_dir};
+use crate::job::{activation, exec_diagnosis, rocm, working_dir};
 
-/// The stage at which the child failed. The job's container mounts count as `STEP_DIRECTORY`.
+/// The stage at which the child failed. The job's mounts, environment and output files count as `STEP_DIRECTORY`.
 const STEP_RIGHTS: u8 = 1;
 const STEP_DIRECTORY: u8 = 2;
 const STEP_EXEC: u8 = 3;
@@ -202,6 +202,11 @@ impl ExecError {
     fn at(step: u8) -> impl Fn(Errno) -> Self {
         move |errno| Self { step, errno, why: String::new() }
     }
+
+    /// A path that the job needs cannot be used.
+    fn of_path(why: String, error: &io::Error) -> Self {
+        Self { step: STEP_DIRECTORY, errno: Errno::from_raw(error.raw_os_error().unwrap_or(0)), why }
+    }
 }
 
 impl From<enter_container::EnterError> for ExecError {
@@ -230,15 +235,12 @@ impl Child<'_> {
         if let Some(mask) = env.remove(proto::umask::VARIABLE).as_deref().and_then(proto::umask::parse) {
             umask(Mode::from_raw_mode(mask));
         }
-        let files = self.ends.files.as_ref();
-        let open_sinks =
-            || files.map(|socket| Sinks::open(&self.spec.attached, socket, &self.spec.node)).unwrap_or_default();
-        let (cwd_notice, sinks) = match self.container.zip(self.spec.inside.as_ref()) {
+        let (cwd_problem, sinks) = match self.container.zip(self.spec.inside.as_ref()) {
             Some((container, inside)) => {
                 // The output files are host paths, which the container may not mount.
-                let sinks = effective_user::as_user(self.spec.user.as_ref(), open_sinks)
-                    .map_err(enter_container::EnterError::of_machine)?;
-                let (start, cwd_notice) = container.enter(self.spec, inside)?;
+                let sinks = effective_user::as_user(self.spec.user.as_ref(), || self.open_sinks())
+                    .map_err(enter_container::EnterError::of_machine)??;
+                let (start, cwd_problem) = container.enter(self.spec, inside)?;
                 self.confinement.drop_privileges().map_err(ExecError::at(STEP_RIGHTS))?;
                 chdir(&start).map_err(|error| ExecError {
                     step: STEP_DIRECTORY,
@@ -246,11 +248,11 @@ impl Child<'_> {
                     why: format!("directory {} in image {}: {error}", start.display(), inside.image),
                 })?;
                 enter_container::settle_home(&mut env, &self.spec.own_dir);
-                (cwd_notice, sinks)
+                (cwd_problem, sinks)
             }
             None => {
                 self.confinement.drop_privileges().map_err(ExecError::at(STEP_RIGHTS))?;
-                (self.enter_directory()?, open_sinks())
+                (self.enter_directory()?, self.open_sinks()?)
             }
         };
         if self.spec.needs_kfd
@@ -258,10 +260,11 @@ impl Child<'_> {
         {
             return Err(ExecError { step: STEP_DEVICE, errno: Errno::EACCES, why });
         }
-        env.entry("PWD".to_owned()).or_insert_with(|| self.directory(cwd_notice.is_some()).display().to_string());
-        let notices = [cwd_notice, working_dir::activate(&mut env, &self.spec.node)];
-        if self.spec.tells {
-            for line in notices.iter().flatten() {
+        env.entry("PWD".to_owned()).or_insert_with(|| self.directory(cwd_problem.is_some()).display().to_string());
+        let environment_problem = self.activate(&mut env)?;
+        if self.spec.terminal && self.spec.tells {
+            for why in cwd_problem.iter().chain(&environment_problem) {
+                let line = format!("ares: {why}: this shell runs without it\n");
                 let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
             }
         }
@@ -327,10 +330,29 @@ impl Child<'_> {
         }
     }
 
-    /// Enters the job's directory. Returns a log notice if it is missing on this node, or is a different directory.
+    fn open_sinks(&self) -> Result<Sinks, ExecError> {
+        let Some(socket) = &self.ends.files else { return Ok(Sinks::default()) };
+        Sinks::open(&self.spec.attached, socket).map_err(|(path, error)| {
+            let why = format!("its output file {} can't be written on {}: {error}", path.display(), self.spec.node);
+            ExecError::of_path(format!("{why}; choose another with --stdout or --stderr"), &error)
+        })
+    }
+
+    /// Returns why the job's environment is unavailable, if the job can do without it.
+    fn activate(&self, env: &mut BTreeMap<String, String>) -> Result<Option<String>, ExecError> {
+        match activation::activate(env, self.spec.inside.is_some()) {
+            Ok(()) => Ok(None),
+            Err(missing) if self.spec.needs_environment => {
+                Err(ExecError::of_path(missing.refusal(&self.spec.node), &io::ErrorKind::NotFound.into()))
+            }
+            Err(missing) => Ok(Some(missing.describe(&self.spec.node))),
+        }
+    }
+
+    /// Enters the job's directory. Returns why it is unavailable, if the job can do without it.
     fn enter_directory(&self) -> Result<Option<String>, ExecError> {
         if self.spec.cwd_inode != 0 {
-            return Ok(working_dir::enter(self.spec));
+            return working_dir::enter(self.spec).map_err(|it| ExecError::of_path(it.why, &it.error));
         }
         if !self.spec.own_cwd {
             chdir(&self.spec.cwd).map_err(errno).map_err(ExecError::at(STEP_DIRECTORY))?;

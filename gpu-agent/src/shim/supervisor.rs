@@ -3,6 +3,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use std::{fs, io};
@@ -97,6 +98,8 @@ pub(super) struct Shim {
     early: Option<DeferredOutput>,
     /// The thread that writes the user's output files, and its channel for notices.
     files: Option<(Output, Sender<String>)>,
+    /// Set by that thread if the files lack some of the output.
+    files_are_incomplete: Arc<AtomicBool>,
     /// Takes lines for the rank's terminal, if it has one.
     terminal: Option<Sender<String>>,
     /// The leader's last message.
@@ -159,6 +162,7 @@ impl Shim {
             output: None,
             early: None,
             files: None,
+            files_are_incomplete: Arc::default(),
             terminal: None,
             notice: String::new(),
             saving: None,
@@ -403,7 +407,11 @@ impl Shim {
             let log = Log::open(&self.dir.join(record::LOG), self.spec.output_limit)?;
             let (note, notes) = channel();
             let user = self.spec.user.clone();
-            let output = Output::run(log, move |ends, log| redirect::copy(&socket, ends, log, &notes, user.as_ref()))?;
+            let incomplete = self.files_are_incomplete.clone();
+            let output = Output::run(log, move |ends, log| {
+                let is_whole = redirect::copy(&socket, ends, log, &notes, user.as_ref());
+                incomplete.store(!is_whole, Ordering::Relaxed);
+            })?;
             self.files = Some((output, note));
         }
         Ok(())
@@ -489,7 +497,7 @@ impl Shim {
         }
         drop(self.input_thread.take());
         self.task_logs.finish(OUTPUT_DRAIN_TIMEOUT);
-        let (outcome, last_line) = self.measured(outcome);
+        let (mut outcome, last_line) = self.measured(outcome);
         containment::remove_cgroup(&self.spec.containment);
         cgroup_limits::remove_cgroups(&cgroup_limits::paths(&self.spec.limits, &self.spec.cpus));
         if let Some((files, note)) = self.files.take() {
@@ -506,6 +514,14 @@ impl Shim {
             drop(note);
             if !files.finish(OUTPUT_DRAIN_TIMEOUT) {
                 self.note("\n[ares: output may be missing from the job's output file: writing it timed out]\n");
+            }
+            // The command wrote to a pipe, so it never saw the error.
+            if let Outcome::Exited { exit, cause: Cause::Own, .. } = &mut outcome
+                && *exit == Exit::OK
+                && self.files_are_incomplete.load(Ordering::Relaxed)
+            {
+                exit.code = 1;
+                self.note("\n[ares: the job fails, because its output file is incomplete]\n");
             }
         }
         if let Some(output) = self.output.take() {
@@ -528,7 +544,7 @@ impl Shim {
     }
 
     /// Adds resource usage to the outcome. Also returns a final log line if the rank exceeded its memory limit, or
-    /// failed while the node was out of memory.
+    /// may have lost a process while the node was out of memory.
     fn measured(&mut self, mut outcome: Outcome) -> (Outcome, Option<String>) {
         let on_machine = || self.killed_before.and_then(|before| oom::kill_count()?.checked_sub(before));
         let Some(gauge) = &mut self.gauge else { return (outcome, None) };
@@ -540,10 +556,8 @@ impl Shim {
             last_line = match used.out_of_memory {
                 true => gauge.newly_exceeded_limit().then(|| oom::limit_exceeded_message(self.spec.limits.mem_mib)),
                 false if has_failed => gauge.oom_kills().or_else(on_machine).and_then(oom::node_oom_message),
-                false => None,
+                false => gauge.oom_kills().and_then(oom::node_oom_message),
             };
-            // A command that succeeds without the process that was killed has done its work.
-            used.out_of_memory &= has_failed;
         }
         self.gauge = None;
         (outcome, last_line)

@@ -2,8 +2,8 @@
 
 use crate::v1;
 
-/// The variable with the entries of the submitter's PATH below their home, relative to it. The agent appends them to the
-/// job's PATH.
+/// The variable with the entries of the submitter's PATH below their home, relative to it. An absolute entry marks
+/// the place of the node's PATH among them. Without one, they all follow it.
 pub const PATH_IN_HOME: &str = "ARES_PATH_IN_HOME";
 
 /// Where the program is searched for.

@@ -102,7 +102,8 @@ pub async fn unwritable_files(client: &Client, job: &v1::Job) -> Vec<String> {
     };
     let log = tokio::time::timeout(AGENT_TIMEOUT, read).await.ok().flatten().unwrap_or_default();
     let log = String::from_utf8_lossy(&log);
-    let failures = log.lines().take(count(files)).filter_map(vocabulary::compat::unwritable_output_file);
+    let failures =
+        log.lines().take(count(files)).filter_map(|line| Some(line.split_once(" stays in this log, since ")?.1));
     failures.map(|failure| format!("{failure}; ares logs {} has that output instead", label(job))).collect()
 }
 

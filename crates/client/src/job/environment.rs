@@ -14,6 +14,8 @@ use crate::values::pairs;
 
 /// Directories that the agent puts before PATH, if the node has them.
 const PATH_PREPEND: &str = "ARES_PATH_PREPEND";
+/// Stands for the node's PATH in [`PATH_IN_HOME`].
+const SYSTEM_DIR: &str = "/usr/bin";
 /// Variables that hold the root of an activated environment.
 pub const VIRTUAL_ENV_ROOTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 /// The environment's name, set together with CONDA_PREFIX.
@@ -125,14 +127,25 @@ fn path_in_home(own: &BTreeMap<String, String>) -> Option<String> {
     let home = own.get("HOME").filter(|home| home.len() > 1)?;
     let roots: Vec<&String> = VIRTUAL_ENV_ROOTS.iter().filter_map(|name| own.get(*name)).collect();
     let mut dirs = Vec::new();
+    let mut node_position = None;
     for dir in own.get("PATH")?.split(':').map(Path::new) {
-        let is_activated = roots.iter().any(|root| root.len() > 1 && dir.starts_with(root));
-        let relative = dir.strip_prefix(home).ok().and_then(Path::to_str).filter(|relative| !relative.is_empty());
-        if let Some(relative) = relative.filter(|relative| !is_activated && !dirs.contains(relative)) {
-            dirs.push(relative);
+        if roots.iter().any(|root| root.len() > 1 && dir.starts_with(root)) {
+            continue;
+        }
+        match dir.strip_prefix(home).map(Path::to_str) {
+            Ok(Some(relative)) if !relative.is_empty() && !dirs.contains(&relative) => dirs.push(relative),
+            // What precedes this machine's Python also precedes the node's.
+            Err(_) if dir == Path::new(SYSTEM_DIR) || dir.join("python3").exists() => {
+                node_position.get_or_insert(dirs.len());
+            }
+            _ => {}
         }
     }
-    (!dirs.is_empty()).then(|| dirs.join(":"))
+    if dirs.is_empty() {
+        return None;
+    }
+    dirs.insert(node_position.unwrap_or(dirs.len()), SYSTEM_DIR);
+    Some(dirs.join(":"))
 }
 
 fn own_variables() -> BTreeMap<String, String> {
@@ -236,7 +249,7 @@ mod tests {
     fn the_path_entries_in_the_home_travel_without_the_activated_environment() {
         let path = "/h/ann/p/.venv/bin:/h/ann/.local/bin:/usr/bin:/h/anna/bin:/h/ann:/h/ann/bin:/h/ann/.local/bin";
         let laptop = own(&[("HOME", "/h/ann"), ("VIRTUAL_ENV", "/h/ann/p/.venv"), ("PATH", path)]);
-        assert_eq!(path_in_home(&laptop).as_deref(), Some(".local/bin:bin"));
+        assert_eq!(path_in_home(&laptop).as_deref(), Some(".local/bin:/usr/bin:bin"));
         assert_eq!(path_in_home(&own(&[("HOME", "/"), ("PATH", "/usr/bin")])), None);
     }
 

@@ -46,6 +46,7 @@ use crate::agent::stalls::stated::ProgressRule;
 use crate::agent::uploads;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, Spec, User, Warning};
+use crate::job::self_contained::is_self_contained;
 use crate::job::{ares_on_path, attachments, environment};
 use crate::shim::isolation::enter_container::DEVICES;
 use crate::shim::isolation::private_tmp;
@@ -523,8 +524,10 @@ impl Launcher {
         let v1::Warning { signal, before_ms } =
             body.warning.filter(|_| rank == 0 || !body.batch_signal).unwrap_or_default();
         let script = attachments::script(body).map(|(name, _)| self.attempts.script(token, name));
+        let argv = attachments::command(body, script.as_deref(), rank);
+        let runs_anywhere = script.is_none() && is_self_contained(&argv, body.terminal);
         let spec = Spec {
-            argv: attachments::command(body, script.as_deref(), rank),
+            argv,
             env: environment::for_rank(&machine, lease, body, local, known_port),
             cwd: if own_cwd { work.clone() } else { cwd },
             own_cwd,
@@ -536,6 +539,8 @@ impl Launcher {
             files: descriptors::original_limit(),
             output_limit,
             cwd_inode: if body.cwd.is_empty() { 0 } else { body.cwd_inode },
+            needs_directory: !runs_anywhere,
+            needs_environment: !runs_anywhere,
             own_dir: work.clone(),
             mounted_work,
             node: setup.node_name.clone(),

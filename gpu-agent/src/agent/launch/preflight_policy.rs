@@ -1,6 +1,6 @@
 //! Checks a job's working directory, environment and program before an attempt starts. If one is missing here and
 //! another node has them all, the attempt is declined so that it starts there. If no node has them, the cause is a typo
-//! or a submission from outside the cluster, so the attempt starts anyway and the shim reports the error.
+//! or a submission from outside the cluster, so the attempt starts anyway and the shim fails it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -112,10 +112,10 @@ impl Container {
     }
 
     /// Moves the calling process into the container, and mounts the job's host paths. Returns the working directory,
-    /// and a log notice if the job's directory is unavailable.
+    /// and why that is not the job's, if it is not.
     pub fn enter(&self, spec: &Spec, inside: &ContainerSpec) -> Result<(PathBuf, Option<String>), EnterError> {
         let user = spec.user.as_ref();
-        let (mut shown, cwd_notice) = as_user(user, || of_job(spec, inside)).map_err(EnterError::of_machine)??;
+        let (mut shown, cwd_problem) = as_user(user, || of_job(spec, inside)).map_err(EnterError::of_machine)??;
         for path in &inside.always {
             shown.push(BindMount::open(path, path).map_err(EnterError::of_machine)?);
         }
@@ -123,8 +123,8 @@ impl Container {
         if !inside.workdir.as_os_str().is_empty() {
             return Ok((inside.workdir.clone(), None));
         }
-        let start = if cwd_notice.is_some() { &spec.own_dir } else { &spec.cwd };
-        Ok((start.clone(), cwd_notice))
+        let start = if cwd_problem.is_some() { &spec.own_dir } else { &spec.cwd };
+        Ok((start.clone(), cwd_problem))
     }
 
     /// Enters the container as a rank's process would.
@@ -196,8 +196,8 @@ fn settle() -> io::Result<()> {
     Ok(prctl::set_no_new_privs()?)
 }
 
-/// What the job itself has the container show, opened with its user's rights, and a line for its log if its directory is not
-/// there.
+/// What the job itself has the container show, opened with its user's rights, and why its directory is
+/// unavailable, if it can do without.
 fn of_job(spec: &Spec, inside: &ContainerSpec) -> Result<(Vec<BindMount>, Option<String>), EnterError> {
     let mut shown = Vec::new();
     // First, so that the job's own cover them.
@@ -212,7 +212,11 @@ fn of_job(spec: &Spec, inside: &ContainerSpec) -> Result<(Vec<BindMount>, Option
             // The image may have a directory that the node lacks.
             0 => chdir(&spec.cwd).is_ok(),
             _ => {
-                cwd_problem = working_dir::enter(spec);
+                cwd_problem = working_dir::enter(spec).map_err(|unavailable| EnterError {
+                    is_jobs: true,
+                    what: "its directory".to_owned(),
+                    error: io::Error::other(unavailable.why),
+                })?;
                 cwd_problem.is_none()
             }
         };

@@ -25,8 +25,7 @@ pub fn attach(spec: &Spec) -> io::Result<()> {
 /// Refuses a job whose output or results would be deleted with its /tmp.
 pub fn check_paths(spec: &Spec) -> Result<(), String> {
     let outputs = [&spec.attached.stdout, &spec.attached.stderr].into_iter().flatten().map(|sink| &sink.path);
-    // A job that recorded the inode of its directory starts in its own one instead.
-    let directory = (spec.cwd_inode == 0).then_some(&spec.cwd);
+    let directory = if spec.cwd_inode == 0 || spec.needs_directory { Some(&spec.cwd) } else { None };
     let is_private =
         |path: &&PathBuf| spec.private_tmp.is_some() && DIRECTORIES.iter().any(|dir| path.starts_with(dir));
     match outputs.chain(directory).find(is_private) {

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, StatVfsMountFlags, access, fstatvfs};
 use rustix::io::{FdFlags, fcntl_setfd};
@@ -56,17 +56,18 @@ pub struct Sinks {
 }
 
 impl Sinks {
-    /// Opens the files with the caller's privileges, passes them to the shim, and notes their paths in the log. If a
-    /// file cannot be opened, its stream stays in the log.
-    pub fn open(attached: &Attachments, socket: &OwnedFd, node: &str) -> Self {
+    /// Opens the files with the caller's privileges, passes them to the shim, and notes their paths in the log. The error
+    /// has the path that cannot be written.
+    pub fn open(attached: &Attachments, socket: &OwnedFd) -> Result<Self, (PathBuf, io::Error)> {
         let Attachments { stdout, stderr, .. } = attached;
         let is_one = stdout == stderr;
-        let out = stdout.as_ref().and_then(|sink| opened(sink, socket, if is_one { "output" } else { "stdout" }, node));
+        let what = if is_one { "output" } else { "stdout" };
+        let out = stdout.as_ref().map(|sink| opened(sink, socket, what)).transpose()?;
         let err = match is_one {
             true => out.as_ref().and_then(|pipe| pipe.try_clone().ok()),
-            false => stderr.as_ref().and_then(|sink| opened(sink, socket, "stderr", node)),
+            false => stderr.as_ref().map(|sink| opened(sink, socket, "stderr")).transpose()?,
         };
-        Self { stdout: out, stderr: err }
+        Ok(Self { stdout: out, stderr: err })
     }
 
     /// Redirects stdout and stderr to the pipes.
@@ -81,16 +82,12 @@ impl Sinks {
 }
 
 /// Opens one output file. `what` names the stream in the log notice.
-fn opened(sink: &Sink, socket: &OwnedFd, what: &str, node: &str) -> Option<OwnedFd> {
-    let shown = sink.path.display();
-    let (pipe, notice) = match create(sink).and_then(|file| hand_over(socket, &file, &sink.path)) {
-        Ok(pipe) => (Some(pipe), format!("{}{shown}\n", vocabulary::compat::output_file_prefix(what))),
-        Err(error) => {
-            (None, format!("ares: its {what} stays in this log, since {shown} can't be written on {node}: {error}\n"))
-        }
-    };
+fn opened(sink: &Sink, socket: &OwnedFd, what: &str) -> Result<OwnedFd, (PathBuf, io::Error)> {
+    let pipe = create(sink).and_then(|file| hand_over(socket, &file, &sink.path));
+    let pipe = pipe.map_err(|error| (sink.path.clone(), error))?;
+    let notice = format!("{}{}\n", vocabulary::compat::output_file_prefix(what), sink.path.display());
     let _ = rustix::io::write(rustix::stdio::stderr(), notice.as_bytes());
-    pipe
+    Ok(pipe)
 }
 
 fn create(sink: &Sink) -> io::Result<File> {

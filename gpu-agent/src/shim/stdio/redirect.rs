@@ -91,9 +91,10 @@ impl Target {
     }
 
     /// Makes the output durable. Network file systems may report a failed write only now.
-    fn sync(&self, user: Option<&User>, log: &mut Log) {
+    fn sync(&mut self, user: Option<&User>, log: &mut Log) {
         let synced = as_user(user, || record::sync(&self.file));
         if let Err(error) | Ok(Err(error)) = synced {
+            self.is_closed = true;
             log.take(format!("\n[ares: output may be missing from {}: {error}]\n", self.name).as_bytes());
         }
     }
@@ -118,8 +119,9 @@ impl Target {
 const NOTE_POLL_INTERVAL: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
 /// Copies the rank's output to the user's files until all pipes or `ends` are closed. Output that cannot be written
-/// goes to the log. Ares's own `notes` go to the last file, which takes stderr.
-pub fn copy(socket: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>, user: Option<&User>) {
+/// goes to the log. Ares's own `notes` go to the last file, which takes stderr. Returns whether the files have
+/// all the output.
+pub fn copy(socket: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>, user: Option<&User>) -> bool {
     let mut flows: Vec<Redirection> = iter::from_fn(|| Redirection::receive(socket)).collect();
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut copy = log.open_redirected().ok();
@@ -149,11 +151,12 @@ pub fn copy(socket: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<Str
             let _ = errors.to.write(note.as_bytes(), user);
         }
     }
-    for flow in &flows {
+    for flow in &mut flows {
         flow.to.sync(user, &mut log);
     }
     copy.into_iter().for_each(Log::close);
     log.close();
+    flows.iter().all(|flow| !flow.to.is_closed)
 }
 
 #[cfg(test)]

@@ -125,8 +125,9 @@ fn step_spec(mut spec: Spec, start: &StepStart, gpu_lock: &ResourceLock) -> Spec
         Some(inside) => inside.workdir = start.cwd.clone().into(),
         None => (spec.cwd, spec.own_cwd, spec.cwd_inode) = (start.cwd.clone().into(), false, 0),
     }
-    // A step inherits neither the rank's script nor its output files.
-    Spec { tells: false, attached: Attachments::default(), ..spec }
+    // A step inherits neither the rank's script nor its output files. Its rank has checked the job's environment, and
+    // one that the script has activated since may be the step's to create.
+    Spec { tells: false, needs_environment: false, attached: Attachments::default(), ..spec }
 }
 
 /// All that a step needs before its command starts.
