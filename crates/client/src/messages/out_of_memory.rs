@@ -32,16 +32,3 @@ pub fn killed(attempt: &v1::Attempt) -> Option<String> {
     let rank = attempt.oom_killed_rank.filter(|_| attempt.cause.is_empty())?;
     Some(format!("a process of rank {rank} was killed for lack of memory"))
 }
-
-/// The warning for a job whose last attempt went on without such a process.
-pub fn warning(job: &v1::Job) -> Option<String> {
-    let last = job.attempts.last()?;
-    let (killed, rank) = (killed(last)?, last.oom_killed_rank?);
-    let shape = job.spec.as_ref()?.shape.as_ref()?;
-    let more = match shape.mem_mib_per_rank {
-        mib if mib > 0 && last.peak_mem_mib >= mib => format!("--mem {} gives it more", spelled_mib(next_mib(shape))),
-        _ => "--mem reserves more for it".to_owned(),
-    };
-    let rank = if rank == 0 { String::new() } else { format!(" -r {rank}") };
-    Some(format!("Warning: {killed}, so its work may be incomplete. Check ares logs {}{rank}; {more}.", job.id))
-}

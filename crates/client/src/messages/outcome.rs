@@ -31,7 +31,7 @@ pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
         more.push(format!("ares logs {} -r {rank} shows its full output{}.", job.id, caveat(job)));
     }
     more.extend(cut_short(job, result));
-    more.extend(out_of_memory::warning(job).or_else(|| killed(result)));
+    more.extend(killed(job, result));
     more.extend(out_of_memory::hint(job));
     Some((end, more))
 }
@@ -59,8 +59,11 @@ pub fn place_and_cause(job: &v1::Job, result: &v1::Result) -> String {
     words.into_iter().flatten().collect::<Vec<_>>().join(": ")
 }
 
-/// The hint for a job that was killed for no reason that Ares knows.
-fn killed(result: &v1::Result) -> Option<String> {
+/// The hint for a job that was killed, but not by Ares.
+fn killed(job: &v1::Job, result: &v1::Result) -> Option<String> {
+    if result.outcome == JobState::Failed && job.attempts.last().and_then(out_of_memory::killed).is_some() {
+        return Some("One of its processes was killed for lack of memory: reserve more with --mem.".to_owned());
+    }
     let is_open = result.outcome == JobState::Failed && result.cause.is_empty();
     let exit = result.exit.as_ref().filter(|_| result.has_exit && is_open)?;
     // A shell ends with 128 + N if signal N killed its last command.

@@ -26,6 +26,7 @@ const EXCUSE_PERIOD_MS: u64 = 86_400_000;
 const OUTAGE_WINDOW_MS: u64 = 900_000;
 /// How long after a crash its outage may be recorded, an election included.
 const OUTAGE_DETECTION_MS: u64 = 60_000;
+const SIGKILL: u8 = 9;
 
 impl State {
     /// Whether a later verdict replaces the first one while the lease is open.
@@ -61,7 +62,22 @@ impl State {
             .jobs
             .get(&lease.task.job)
             .is_some_and(|job| is_stopped(&job.value) || is_requeued_by_owner(&job.value));
-        (if stands { verdict } else { soften(lease, verdict) }, None)
+        let verdict = if stands { verdict } else { soften(lease, verdict) };
+        (self.review_memory(lease, verdict), None)
+    }
+
+    /// A script may outlive a process that was killed for lack of memory, and exit with 0. That process may have been a
+    /// step on another node, so it is known only once all parts have reported.
+    fn review_memory(&self, lease: &Lease, verdict: Verdict) -> Verdict {
+        match lease.consumed.starved.or(lease.consumed.oom_killed) {
+            Some(rank) if verdict.kind == VerdictKind::Succeeded && self.meta.level >= 7 => Verdict {
+                kind: VerdictKind::Failed,
+                exit: Some(Exit { code: 0, signal: SIGKILL }),
+                text: format!("rank {rank} lost a process for lack of memory"),
+                ..verdict
+            },
+            _ => verdict,
+        }
     }
 
     fn excuse(&self, lease: &Lease, verdict: &Verdict) -> Option<Evidence> {

@@ -97,7 +97,7 @@ pub struct Consumption {
     pub stalled: bool,
     #[serde(with = "Extension::<67>")]
     pub gpus: GpuUse,
-    /// A rank in which a process was killed for lack of memory, whether the rank failed or not. It decides nothing.
+    /// A rank in which a process was killed for lack of memory, whether the rank failed or not.
     #[serde(with = "Extension::<82>")]
     pub oom_killed: Option<u32>,
     /// The longest run time of a rank, by its node's monotonic clock; 0 = not reported.

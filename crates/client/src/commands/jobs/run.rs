@@ -24,7 +24,6 @@ use crate::lint;
 use crate::lint::single_rank::unused_gpus_hint;
 use crate::messages::accepted::{infeasible_warning, launched_twice, print_warning, unlimited};
 use crate::messages::attempts::could_not_start;
-use crate::messages::out_of_memory;
 use crate::messages::outcome::{failed_rank, report_job_end};
 use crate::output::humanize::limited;
 use crate::process::signals::Signals;
@@ -199,8 +198,6 @@ async fn follow(follower: &Follower, job_id: u64, view: View, is_typed: bool) ->
     };
     if !quiet || job.result.as_ref().is_none_or(|result| result.outcome != JobState::Succeeded && !has_exited(result)) {
         report_job_end(&job);
-    } else if let Some(warning) = out_of_memory::warning(&job) {
-        eprintln!("{warning}");
     }
     if !quiet && started {
         advice(follower, &job).await.iter().for_each(|advice| eprintln!("{}.", exit::sentence(advice)));
