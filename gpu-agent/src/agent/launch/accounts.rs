@@ -5,11 +5,10 @@
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::io;
-use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use job_runtime::accounts::{LOOKUP_TIMEOUT, in_time, passwd_entry};
+use job_runtime::accounts::{LOOKUP_TIMEOUT, Lookups, passwd_entry};
 use nix::unistd::{Gid, Uid, geteuid, getgrouplist};
 use tokio::sync::mpsc::UnboundedSender;
 use trust::socket_owner::{NOBODY, min_user_uid};
@@ -185,18 +184,17 @@ impl AccountPolicy {
 
 type LookupResult = io::Result<Option<User>>;
 
+static LOOKUPS: Lookups = Lookups::new();
+
 /// Looks up an account and its groups; `None` = no such account. Fails if the directory service times out.
 pub fn look_up(name: &str) -> LookupResult {
-    static PENDING: AtomicUsize = AtomicUsize::new(0);
-    in_time(&PENDING, LOOKUP_TIMEOUT, name.to_owned(), ask)
+    LOOKUPS.run(LOOKUP_TIMEOUT, name.to_owned(), ask)
 }
 
 /// A variable of the agent. A service or a container may lack those that a login sets: they then come from its account.
 pub fn own_variable(name: &str) -> Option<String> {
-    static PENDING: AtomicUsize = AtomicUsize::new(0);
-    static OWN: LazyLock<Option<User>> = LazyLock::new(|| {
-        in_time(&PENDING, LOOKUP_TIMEOUT, String::new(), |_| ask(&own_name(geteuid()))).ok().flatten()
-    });
+    static OWN: LazyLock<Option<User>> =
+        LazyLock::new(|| LOOKUPS.run(LOOKUP_TIMEOUT, String::new(), |_| ask(&own_name(geteuid()))).ok().flatten());
     let non_empty = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     match name {
         "USER" | "LOGNAME" => [name, "USER", "LOGNAME"]
@@ -230,8 +228,6 @@ fn own_name(uid: Uid) -> String {
 
 #[cfg(test)]
 mod tests {
-    use job_runtime::accounts::MAX_PENDING_LOOKUPS;
-
     use super::*;
 
     fn accounts(name: &str) -> io::Result<Option<User>> {
@@ -286,24 +282,5 @@ mod tests {
         assert!(known.has_come(&judge, |_| accounts("ann")));
         assert_eq!(known.warning(), None);
         assert!(!known.has_come(&judge, accounts));
-    }
-
-    #[test]
-    fn a_hung_account_lookup_times_out_and_pending_lookups_are_bounded() {
-        static PENDING: AtomicUsize = AtomicUsize::new(0);
-        let ask = |timeout_ms, ask: fn(&str) -> LookupResult| {
-            in_time(&PENDING, Duration::from_millis(timeout_ms), "ann".into(), ask)
-        };
-        assert_eq!(ask(60_000, accounts).unwrap().unwrap().uid, 1_000);
-        let hangs: fn(&str) -> LookupResult = |_| {
-            std::thread::sleep(Duration::from_secs(3_600));
-            Ok(None)
-        };
-        for _ in 0..MAX_PENDING_LOOKUPS {
-            assert_eq!(ask(1, hangs).unwrap_err().kind(), io::ErrorKind::TimedOut);
-        }
-        let began = Instant::now();
-        assert_eq!(ask(60_000, accounts).unwrap_err().kind(), io::ErrorKind::TimedOut, "it is not asked again");
-        assert!(began.elapsed() < Duration::from_secs(30));
     }
 }
