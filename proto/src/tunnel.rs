@@ -7,6 +7,7 @@ use futures::{Stream, TryStreamExt};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
+use tonic::codegen::Bytes;
 use tonic::{Status, Streaming};
 
 use crate::v1::ForwardChunk;
@@ -14,8 +15,20 @@ use crate::v1::ForwardChunk;
 /// The capacity for the channel of outgoing chunks.
 pub const MAX_BUFFERED_CHUNKS: usize = 4;
 const CHUNK_BYTES: usize = 64 << 10;
+/// The h2 crate counts unread frames below this size, and closes the connection long before they fill its window.
+const MIN_CHUNK_BYTES: usize = 256;
+
+/// A chunk that a reader can leave unread for any time.
+pub fn data_chunk(data: Bytes) -> ForwardChunk {
+    static ZEROS: [u8; MIN_CHUNK_BYTES] = [0; MIN_CHUNK_BYTES];
+    let padding = Bytes::from_static(&ZEROS[..MIN_CHUNK_BYTES.saturating_sub(data.len())]);
+    ForwardChunk { data, padding, ..Default::default() }
+}
 
 /// Copies data both ways until each side has shut down its half, or either side fails.
+///
+/// Give the socket a linger time of zero if its peer must not take a broken tunnel for the end of the data. Closing it
+/// then resets the connection, even if this process is killed. The option is cleared once all data has arrived.
 pub async fn copy(
     socket: TcpStream,
     incoming: &mut Streaming<ForwardChunk>,
@@ -49,7 +62,7 @@ pub async fn copy_chunks(
             let chunk = match reader.try_read_buf(&mut data) {
                 Ok(0) if write_failed.load(Ordering::Relaxed) => return Err(io::ErrorKind::BrokenPipe.into()),
                 Ok(0) => last_chunk(true),
-                Ok(_) => ForwardChunk { data: data.into_boxed_slice().into(), ..Default::default() },
+                Ok(_) => data_chunk(data.into_boxed_slice().into()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
                 Err(error) => return Err(error),
             };
@@ -68,6 +81,7 @@ pub async fn copy_chunks(
             }
             written.fetch_add(chunk.data.len() as u64, Ordering::Relaxed);
             if chunk.end {
+                let _ = rustix::net::sockopt::set_socket_linger(writer.as_ref(), None);
                 // This fails if the peer has closed too, and its last data must still be sent.
                 let _ = writer.shutdown().await;
                 return Ok(());

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use proto::tunnel::data_chunk;
 use proto::v1::ForwardChunk;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
@@ -79,7 +80,7 @@ impl AsyncWrite for Tunnel {
         // Reading reports a closed call, after any early response.
         if ready!(self.outgoing.poll_reserve(cx)).is_ok() {
             let data = Bytes::copy_from_slice(&bytes[..length]);
-            let _ = self.outgoing.send_item(ForwardChunk { data, ..Default::default() });
+            let _ = self.outgoing.send_item(data_chunk(data));
         } else if self.chunk.end {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }

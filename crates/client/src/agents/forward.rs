@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use futures::future::select_all;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use proto::v1::agent_steps_client::AgentStepsClient;
 use proto::v1::{self, ForwardChunk, ForwardTarget};
 use proto::{Client, tunnel};
@@ -18,7 +18,7 @@ use tonic::{Code, Streaming};
 use trust::{AllowedAccounts, socket_owner};
 
 use super::source::{Source, in_time};
-use super::steps::{permit, running};
+use super::steps::{current, permit, running};
 use crate::connect::follow::{Follower, seen_until_ended};
 use crate::exit::{CONFLICT, FAILURE, Failure, NOT_ALLOWED};
 use crate::output;
@@ -27,6 +27,8 @@ use crate::output;
 const MAX_CONNECTIONS: usize = 256;
 /// After a failed `accept`, as when file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// How long the connections of an ended job may take before the user learns what the command waits for.
+const QUIET_DRAIN: Duration = Duration::from_secs(2);
 
 /// `[LOCAL:]PORT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,7 +192,8 @@ impl Forwards {
         self.ports.iter().map(|port| &port.mapping).map(line)
     }
 
-    /// Forwards connections to the node of this rank until `work` completes.
+    /// Forwards connections to the node of this rank until `work` completes. If the job has ended by then, they
+    /// still deliver what it sent.
     pub async fn during<T>(self, follower: &Follower, job_id: u64, rank: u32, work: impl Future<Output = T>) -> T {
         let forwarder = Forwarder { follower, job_id, rank, attempt: RefCell::default() };
         let follows_job = self.ports.iter().any(|port| !port.mapping.listens(Location::ThisHost));
@@ -198,14 +201,27 @@ impl Forwards {
         let locating = seen_until_ended(follower, job_id, false, |job| {
             location.send_replace(Location::of(job, rank));
         });
-        let serving = self.serve(location, |port| forwarder.open(port));
+        let unfinished = &watch::Sender::new(());
+        let mut serving = Box::pin(self.serve(location, unfinished, |port| forwarder.open(port)));
+        let work = async {
+            let result = work.await;
+            if !unfinished.is_closed() && current(follower, job_id).await.is_ok_and(|job| job.result.is_some()) {
+                drain(unfinished).await;
+            }
+            result
+        };
+        let locating = async {
+            if follows_job {
+                let _ = Box::pin(locating).await;
+            }
+            std::future::pending().await
+        };
         let mut work = Box::pin(work);
         tokio::select! {
             result = &mut work => result,
-            // The job has ended.
-            _ = Box::pin(locating), if follows_job => work.await,
+            result = locating => result,
             // There are no ports.
-            () = serving => work.await,
+            () = &mut serving => work.await,
         }
     }
 
@@ -216,17 +232,22 @@ impl Forwards {
     /// Forwards connections to a replica's proxy, which routes each request, until the future is dropped.
     pub async fn serve_service(self, client: &Client, name: &str, owner: &str) {
         let location = watch::Sender::new(self.location);
-        self.serve(&location, |_| async move { client.tunnel_to_service(name, owner).await.map_err(Failure::from) })
-            .await;
+        let unfinished = watch::Sender::new(());
+        self.serve(&location, &unfinished, |_| async move {
+            client.tunnel_to_service(name, owner).await.map_err(Failure::from)
+        })
+        .await;
     }
 
-    /// Carries each connection over a call that `open` makes for its remote port.
+    /// Carries each connection over a call that `open` makes for its remote port. Each subscribes to `unfinished`
+    /// until it has all the data of the other side.
     async fn serve<F: Future<Output = Result<Call, Failure>>>(
         self,
         location: &watch::Sender<Location>,
+        unfinished: &watch::Sender<()>,
         open: impl Fn(u16) -> F,
     ) {
-        let acceptor = Acceptor { allowed: self.allowed, last_error: RefCell::default() };
+        let acceptor = Acceptor { allowed: self.allowed, unfinished, last_error: RefCell::default() };
         let accept = move |mut port: LocalPort| async move { Some((port.accept(location).await, port)) };
         stream::select_all(self.ports.into_iter().map(|port| Box::pin(stream::unfold(port, accept))))
             .for_each_concurrent(MAX_CONNECTIONS, |(socket, port)| acceptor.serve(socket, open(port)))
@@ -234,16 +255,24 @@ impl Forwards {
     }
 }
 
+async fn drain(unfinished: &watch::Sender<()>) {
+    if tokio::time::timeout(QUIET_DRAIN, unfinished.closed()).await.is_err() {
+        eprintln!("Waiting until the job's last data is read from its forwarded ports.");
+        unfinished.closed().await;
+    }
+}
+
 type Call = (mpsc::Sender<ForwardChunk>, Streaming<ForwardChunk>);
 
 /// Checks each connection's account before a call is made with this user's credential.
-struct Acceptor {
+struct Acceptor<'a> {
     allowed: AllowedAccounts,
+    unfinished: &'a watch::Sender<()>,
     /// Browsers retry, so repeated errors are printed once.
     last_error: RefCell<String>,
 }
 
-impl Acceptor {
+impl Acceptor<'_> {
     async fn serve(&self, socket: io::Result<TcpStream>, open: impl Future<Output = Result<Call, Failure>>) {
         if socket.is_err() {
             tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -270,9 +299,17 @@ impl Acceptor {
                 ));
             }
         }
+        // Unless the other side ends the connection, it is reset.
+        socket.set_zero_linger()?;
         let (outgoing, mut incoming) = open.await?;
         self.last_error.take();
-        if tunnel::copy(socket, &mut incoming, outgoing).await.is_ok() {
+        let mut subscription = Some(self.unfinished.subscribe());
+        let chunks = (&mut incoming).inspect_ok(move |chunk| {
+            if chunk.end {
+                subscription.take();
+            }
+        });
+        if tunnel::copy_chunks(socket, chunks, outgoing).await.is_ok() {
             // The peer ends the call once it has received everything.
             let _ = incoming.message().await;
         }

@@ -44,6 +44,10 @@ impl AgentSteps for NodeService {
         self.check_reader(target.token, target.permit.as_ref(), None)?;
         let mut open = target.drains.then(|| self.drain.admit()).transpose()?;
         let socket = job_ports::connect(&self.attempts, target.token, target.port).await?;
+        // The service proxy closes a tunnel by dropping it. HTTP itself shows whether a request is complete.
+        if !target.drains {
+            socket.set_zero_linger()?;
+        }
         let (outgoing, chunks) = mpsc::channel(tunnel::MAX_BUFFERED_CHUNKS);
         tokio::spawn(async move {
             let announce_drain = async {
