@@ -29,11 +29,11 @@ Most jobs need only `ares submit --persist`, and no call of this command.
 
 A PATH inside the job's own directory, as with --upload, is saved on each
 node, copied to a second node, and restored for the next attempt. If that fails,
-the command warns and the previous checkpoint stays; only --wait exits with 1.
+the command exits with 1 and the previous checkpoint stays.
 For any other PATH, only the name is recorded, even during an outage.
 
-The next attempt gets PATH in ARES_RESTORE_FROM. Exits with 5 if the attempt has
-already ended.
+The next attempt gets PATH in ARES_RESTORE_FROM. Exits with 3 if PATH is missing
+or empty, and with 5 if the attempt has already ended.
 
 EXAMPLES:
   ares checkpoint done out/step-1000
@@ -96,20 +96,26 @@ pub fn run(args: Args, global: Global) -> Outcome {
     if is_missing {
         return Err(not_found(&real));
     }
-    // A checkpoint version makes its own comparison, which ends when the job may change the files.
-    let listing = (relative.is_none() && real.is_absolute()).then(|| Listing::of(&real)).flatten();
+    if is_own && (relative.is_none() || log.is_none()) {
+        return Err(not_copied(&path));
+    }
+    let listing = if real.is_absolute() { Listing::of(&real) } else { None };
+    if listing.as_ref().is_some_and(Listing::is_empty) {
+        return Err(Failure::new(NOT_FOUND, format!("{} is empty: no checkpoint was recorded", real.display()))
+            .advise("record it once the save is complete, from a rank that has written to it"));
+    }
     match (log, relative) {
         (Some(log), Some(relative)) => {
-            match request_version(&log, checkpoint, (relative, &real), wait.then(|| limit.unwrap_or(Duration::MAX)))? {
-                Response::Failed { message } | Response::Degraded { warning: message } if wait => {
-                    return Err(Failure::new(FAILURE, message).advise("any previous checkpoint is kept"));
-                }
-                Response::Failed { message } => return warn(&format!("{message}; any previous checkpoint is kept")),
+            let wait = if wait { Some(limit.unwrap_or(Duration::MAX)) } else { None };
+            match request_version(&log, checkpoint, (relative, listing), wait)? {
+                Response::Failed { message } => return Err(not_saved(message)),
+                Response::Degraded { warning } if wait.is_some() => return Err(not_saved(warning)),
                 Response::Saved { warning } | Response::Degraded { warning } | Response::Durable { warning } => {
                     return warn(&warning);
                 }
                 Response::Unmanaged | Response::Replicated | Response::Refused { .. } => {
-                    await_replication(&log, timeout)?
+                    await_replication(&log, timeout)?;
+                    return Err(not_copied(&path));
                 }
             }
         }
@@ -124,14 +130,19 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
     }
     warn_if_unfinished(listing);
-    if is_own {
-        eprintln!(
-            "ares: {path} is in this attempt's own directory, and was not copied: that needs a path under \
-             $ARES_ATTEMPT_DIR/work, in the job's home cluster, with release 0.4.0 or later. The next attempt may run \
-             on another node: save checkpoints on shared storage, or set the working directory with -D."
-        );
-    }
     Ok(ExitCode::SUCCESS)
+}
+
+fn not_saved(message: String) -> Failure {
+    Failure::new(FAILURE, message).advise("any previous checkpoint is kept")
+}
+
+/// For a path in the attempt's own directory of which only the name can be recorded.
+fn not_copied(path: &str) -> Failure {
+    Failure::new(FAILURE, format!("{path} was not copied, so an attempt on another node would lack it")).advise(
+        "save it on shared storage or, in the job's home cluster, under $ARES_ATTEMPT_DIR/work; --no-copy records only \
+         the path",
+    )
 }
 
 /// Refuses a path that no later attempt can have, so that it does not replace a checkpoint that one can.
@@ -198,7 +209,7 @@ impl Drop for DeferredSignals {
 fn request_version(
     log: &CheckpointLog,
     checkpoint: Checkpoint,
-    (path, real): (&str, &Path),
+    (path, mut listing): (&str, Option<Listing>),
     wait: Option<Duration>,
 ) -> Result<Response, Failure> {
     let path = if path.is_empty() { "." } else { path };
@@ -210,7 +221,6 @@ fn request_version(
     let mut newest = Checkpoint { snapshot: Some(VersionRequest { path: path.to_owned(), sequence }), ..checkpoint };
     // The job's stop signal would release the lock, and so cancel the checkpoint version of a finished save.
     let mut deferred = DeferredSignals::new();
-    let mut listing = Listing::of(real);
     let _lock = match log.request(&newest) {
         Ok(lock) => lock,
         Err(error) => return Ok(failed(&error.to_string())),
@@ -257,9 +267,7 @@ fn await_replication(log: &CheckpointLog, timeout: Duration) -> Result<(), Failu
         match log.newest() {
             Ok(None | Some((_, Some(Response::Replicated | Response::Durable { .. })))) => return Ok(()),
             Ok(Some((_, Some(Response::Refused { reason, message })))) => return Err(refused(&reason, message)),
-            Ok(Some((_, Some(Response::Failed { message })))) if timeout == Duration::MAX => {
-                return Err(Failure::new(FAILURE, message));
-            }
+            Ok(Some((_, Some(Response::Failed { message })))) => return Err(not_saved(message)),
             // The checkpoint is recorded, so a read error on the agent's disk must not fail the job.
             Ok(Some(_)) | Err(_) => std::thread::sleep(POLL_INTERVAL),
         }

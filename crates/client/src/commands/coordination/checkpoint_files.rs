@@ -48,17 +48,18 @@ impl Listing {
         Some(Self { root: root.to_owned(), files })
     }
 
-    /// Scans the path again, and describes what is wrong with it.
+    pub fn is_empty(&self) -> bool {
+        self.files.values().all(|file| file.bytes == 0 && !file.is_link)
+    }
+
+    /// Scans the path again, and names a file that has changed. It may be only a log beside the checkpoint.
     pub fn warning(&self) -> Option<String> {
         let now = Self::of(&self.root)?;
         let mut paths = self.files.keys().chain(now.files.keys());
-        if let Some(changed) = paths.find(|path| self.files.get(*path) != now.files.get(*path)) {
-            return Some(format!(
-                "{changed:?} changed while the checkpoint was being recorded; record it once the save is complete"
-            ));
-        }
-        let is_empty = self.files.values().all(|file| file.bytes == 0 && !file.is_link);
-        is_empty.then(|| format!("{:?} is empty on this node, but is now the job's checkpoint", self.root))
+        let changed = paths.find(|path| self.files.get(*path) != now.files.get(*path))?;
+        Some(format!(
+            "{changed:?} changed while the checkpoint was being recorded; record it once the save is complete"
+        ))
     }
 }
 
@@ -67,16 +68,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_directory_causes_a_warning_only_if_empty_or_still_changing() {
+    fn an_empty_or_changing_checkpoint_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
         let (list, file) = (|| Listing::of(dir.path()).unwrap(), dir.path().join("step/state"));
         fs::create_dir(dir.path().join("step")).unwrap();
-        assert!(list().warning().is_some());
+        assert!(list().is_empty());
         fs::write(&file, "").unwrap();
-        assert!(list().warning().is_some());
+        assert!(list().is_empty());
         fs::write(&file, "part").unwrap();
         let before = list();
-        assert_eq!(before.warning(), None);
+        assert_eq!((before.is_empty(), before.warning()), (false, None));
         fs::write(&file, "complete").unwrap();
         assert!(before.warning().is_some());
         assert!(Listing::of(Path::new("s3://runs/7")).is_none());
