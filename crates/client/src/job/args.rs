@@ -273,7 +273,7 @@ impl JobArgs {
         Ok(request)
     }
 
-    /// A script, a shell and a container start in the current directory, unless a setting says otherwise.
+    /// A script and a shell start in the current directory, unless a setting says otherwise.
     fn start(&self, start: Option<Start>) -> Result<Option<Start>, Failure> {
         if self.upload_dir().is_some() || !self.request.input.is_empty() {
             return Ok(Some(Start::Fresh));
@@ -282,7 +282,7 @@ impl JobArgs {
             return Ok(Some(Start::Here));
         }
         let start = start.or(self.context.start.filter(|_| settings::Key::Start.variable_value().is_none()));
-        let is_here = start.is_none() && (self.has_image() || self.has_terminal || !self.request.script.is_empty());
+        let is_here = start.is_none() && (self.has_terminal || !self.request.script.is_empty());
         Ok(if is_here { settings::start()?.or(Some(Start::Here)) } else { start })
     }
 
