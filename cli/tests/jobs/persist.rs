@@ -118,7 +118,8 @@ fn a_node_without_namespaces_says_that_a_resumed_job_has_another_path() {
 /// In the second attempt, both nodes start with all files of the first.
 #[test]
 fn fetch_reads_the_latest_version_of_each_file_from_all_nodes_of_a_gang() {
-    const SCRIPT: &str = r#"set -e; mkdir -p out/$NODE_RANK; echo $ARES_ATTEMPT-$NODE_RANK | tee out/both >out/$NODE_RANK/shard
+    const SCRIPT: &str = r#"set -e; mkdir -p out/$NODE_RANK; echo $ARES_ATTEMPT | tee out/both >out/$NODE_RANK/shard
+        echo node $NODE_RANK >>out/$NODE_RANK/shard; echo node $NODE_RANK >out/log
         case $ARES_ATTEMPT-$NODE_RANK in
         1-0) echo kept >out/kept; echo old >out/old; until [ -e "$MARK" ]; do sleep 0.1; done; exit 1 ;;
         1-1) : >"$MARK"; exec sleep 600 ;;
@@ -129,11 +130,15 @@ fn fetch_reads_the_latest_version_of_each_file_from_all_nodes_of_a_gang() {
     let job = cluster.submit(&["--persist=out", "--nodes=2", "--retries=1", "--retry-initial=1ms", &mark], SCRIPT);
     cluster.until_state(&job, "SUCCEEDED");
     until_copies(&cluster, &job, 2);
-    let expected = [("out/0/shard", "2-0\n"), ("out/1/shard", "2-1\n"), ("out/both", "2-0\n"), ("out/kept", "kept\n")];
+    let expected =
+        [("out/0/shard", "2\nnode 0\n"), ("out/1/shard", "2\nnode 1\n"), ("out/both", "2\n"), ("out/kept", "kept\n")];
     let check = |cluster: &Cluster, to: &str| {
-        assert_eq!(listed(cluster, &["fetch", &job]), expected.map(|(path, _)| path));
+        let listing = ["out/0/shard", "out/1/shard", "out/both", "out/both", "out/kept", "out/log", "out/log"];
+        assert_eq!(listed(cluster, &["fetch", &job]), listing);
         cluster.ares(&["fetch", &job, "out", "--to", to]).ok();
-        for (path, content) in expected {
+        for (path, content) in
+            expected.into_iter().chain([("out/log.rank0", "node 0\n"), ("out/log.rank1", "node 1\n")])
+        {
             assert_eq!(fs::read_to_string(cluster.path(to).join(path)).unwrap(), content, "{path}");
         }
     };
@@ -151,13 +156,56 @@ fn fetch_reads_the_latest_version_of_each_file_from_all_nodes_of_a_gang() {
     for (path, content) in expected {
         assert_eq!(ask(&cluster, &format!("GET {files}/{path}"), "", 200), content);
     }
-    assert_eq!(ask(&cluster, &format!("GET {files}/out/1/shard?rank=0"), "", 200), "1-1\n");
+    assert_eq!(ask(&cluster, &format!("GET {files}/out/1/shard?rank=0"), "", 200), "1\nnode 1\n");
     ask(&cluster, &format!("GET {files}/out/old"), "", 404);
 
     // The other node has a copy of the first node's shard.
     let first = cluster.job(&job).attempts[1].nodes[0].clone();
     destroy(&mut cluster, &first);
     check(&cluster, "copied");
+}
+
+/// Each node has two ranks. `holes` has a hole on one node, and zeros on the other.
+#[test]
+fn files_that_differ_between_the_nodes_of_a_gang_never_replace_each_other() {
+    const SCRIPT: &str = r#"set -e; [ $LOCAL_RANK = 0 ] || exit 0; mkdir out taken
+        echo same >out/equal; echo $RANK | tee out/content taken/log >taken/log.rank$RANK; seq 0 $RANK >out/size
+        if [ $RANK = 0 ]; then truncate -s 1M out/holes; echo file >out/kind
+        else head -c 1M /dev/zero >out/holes; mkdir out/kind; echo inner >out/kind/inner; fi"#;
+    let cluster = cluster_of(&["n1", "n2"]);
+    let array = cluster.submit(&["--array=0", "--nodes=2", "--ranks-per-node=2", "--retries=0"], SCRIPT);
+    cluster.until_state(&array, "SUCCEEDED");
+    let job = cluster.json(&["show", &format!("{array}_0")])["id"].to_string();
+    let zeros = "\0".repeat(1 << 20);
+    let expected = [
+        ("content.rank0", "0\n"),
+        ("content.rank2", "2\n"),
+        ("equal", "same\n"),
+        ("holes", &zeros),
+        ("kind.rank0", "file\n"),
+        ("kind/inner", "inner\n"),
+        ("size.rank0", "0\n"),
+        ("size.rank2", "0\n1\n2\n"),
+    ];
+    for (source, path, to, dir) in
+        [(&job, "out", "a", "a/out"), (&job, "out/*", "b", "b"), (&array, "out", "c", "c/0/out")]
+    {
+        assert_eq!(listed(&cluster, &["fetch", source, path, "--force", "--to", to]).len(), expected.len(), "{dir}");
+        for (name, content) in expected {
+            assert!(fs::read_to_string(cluster.path(dir).join(name)).unwrap() == content, "{dir}/{name}");
+        }
+    }
+    cluster.ares(&["fetch", &job, "taken", "--force"]).code(5);
+
+    let files = format!("/v1/jobs/{job}/files");
+    for (path, is_equal) in [("equal", true), ("holes", true), ("content", false), ("size", false), ("kind", false)] {
+        cluster.ares(&["fetch", &job, &format!("out/{path}"), "--force"]).code(if is_equal { 0 } else { 5 });
+        assert_eq!(cluster.path(path).exists(), is_equal, "{path}");
+        ask(&cluster, &format!("GET {files}/out/{path}"), "", if is_equal { 200 } else { 409 });
+    }
+    let versions = get(&cluster, &format!("{files}?path=out/content"));
+    assert_eq!([&versions["files"][0]["rank"], &versions["files"][1]["rank"]], [0, 2]);
+    assert_eq!(ask(&cluster, &format!("GET {files}/out/content?rank=2"), "", 200), "2\n");
 }
 
 /// A log grows all the time on both nodes.

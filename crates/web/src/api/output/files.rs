@@ -1,8 +1,9 @@
 //! The files that an attempt left in its directory, relayed from its agent.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
-use api_model::gang_files::{FileUnion, first_ranks, path_of};
+use api_model::gang_files::{Digests, FileUnion, first_ranks, path_of};
 use api_model::view;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_SECURITY_POLICY};
 use axum::http::{HeaderValue, StatusCode};
@@ -23,6 +24,11 @@ use crate::state::Host;
 
 /// The most files of a gang that a replica merges for one request.
 const MAX_MERGED_FILES: usize = 250_000;
+/// The most that a replica reads to compare the versions of a file, since the client waits for its response meanwhile.
+const MAX_COMPARED_BYTES: u64 = 512 << 20;
+
+/// The agents that a request reads. The key is the first rank on each one's node, or the rank that was requested.
+type Sources = BTreeMap<u32, RankAgent>;
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -32,7 +38,7 @@ pub(super) struct FileParams {
     /// The path from the file listing. Slashes need no escaping.
     #[schemars(length(min = 1, max = 4_096))]
     path: String,
-    /// Only the node of this rank. Defaults to all nodes, of which the lowest rank that wrote a file wins.
+    /// Only the node of this rank. Defaults to all nodes, which must not have written different files at this path.
     rank: Option<u32>,
     /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
@@ -41,8 +47,7 @@ pub(super) struct FileParams {
     allow_stale: bool,
 }
 
-/// The agents that a request reads, in the order of their ranks. One that cannot be found matters only if it is needed.
-async fn sources(cx: &Context, params: &FileParams) -> Result<(RankAgent, Vec<Result<RankAgent, Problem>>), Problem> {
+async fn sources(cx: &Context, params: &FileParams) -> Result<Sources, Problem> {
     if params.path.contains('\0') {
         return Err(Problem::invalid_field(
             "path",
@@ -50,32 +55,62 @@ async fn sources(cx: &Context, params: &FileParams) -> Result<(RankAgent, Vec<Re
         ));
     }
     let (job, _) = agent::watch_with_permit(&cx.rpc, params.id).await?;
-    let find = |rank| RankAgent::find_files(&job, params.attempt, rank, params.allow_stale);
-    let others = if params.rank.is_none() { first_ranks(&job, params.attempt).split_off(1) } else { Vec::new() };
-    Ok((find(params.rank.unwrap_or(0))?, others.into_iter().map(find).collect()))
+    let ranks = params.rank.map_or_else(|| first_ranks(&job, params.attempt), |rank| vec![rank]);
+    let find = |rank| Ok((rank, RankAgent::find_files(&job, params.attempt, rank, params.allow_stale)?));
+    ranks.into_iter().map(find).collect()
 }
 
-/// The files below `path` on a gang's nodes, and the agents that were asked. A node that cannot be read is an error.
-async fn merge(
-    host: &dyn Host,
-    (first, others): (RankAgent, Vec<Result<RankAgent, Problem>>),
-    path: &str,
-) -> Result<(FileUnion, Vec<RankAgent>), Problem> {
-    let (mut union, mut sources) = (FileUnion::default(), vec![first]);
-    let missing = add_node(host, &sources[0], path, (&mut union, 0)).await?;
-    for other in others {
-        if union.is_settled(Path::new(path)) {
-            break;
+/// The files below `path` on a gang's nodes. A node that cannot be read is an error.
+async fn merge(host: &dyn Host, sources: &Sources, path: &str) -> Result<FileUnion, Problem> {
+    let mut union = FileUnion::default();
+    let mut missing = None;
+    for (&rank, source) in sources {
+        match add_node(host, source, path, (&mut union, rank)).await {
+            Ok(refusal) => missing = missing.or(refusal),
+            Err(problem) if rank == 0 => return Err(problem),
+            Err(problem) => return Err(problem.with_advice("rank=0 reads only the job's first node")),
         }
-        let advise = |problem: Problem| problem.with_advice("rank=0 reads only the job's first node");
-        let source = other?;
-        add_node(host, &source, path, (&mut union, sources.len())).await.map_err(advise)?;
-        sources.push(source);
     }
     match missing {
-        Some(problem) if union.files().len() == 0 => Err(problem),
-        _ => Ok((union, sources)),
+        Some(problem) if union.is_empty() => Err(problem),
+        _ => Ok(union),
     }
+}
+
+/// The rank whose node has the file at `path`. Refuses to choose among different versions.
+async fn rank_with_file(host: &dyn Host, sources: &Sources, path: &str) -> Result<u32, Problem> {
+    let mut union = merge(host, sources, path).await?;
+    let Some(named) = union.named(Path::new(path)).map(Path::to_owned) else {
+        // The node of any file will tell that the path is a directory.
+        return Ok(union.files().next().map_or(0, |file| file.rank));
+    };
+    let is_comparable = union.bytes_to_compare() <= MAX_COMPARED_BYTES;
+    if is_comparable {
+        let digests = digests(host, sources, &union, path).await?;
+        union.merge_equal(&digests);
+    }
+    if union.is_ambiguous(&named) {
+        let finding = if is_comparable { "differs between" } else { "is too large to compare between" };
+        let detail = format!("{path:?} {finding} the nodes of ranks {}", union.ranks_at(&named));
+        let problem = Problem::new(StatusCode::CONFLICT, proto::reason::CONFLICT, detail);
+        return Err(problem.with_advice("choose one with rank=N"));
+    }
+    Ok(union.versions(&named)[0].rank)
+}
+
+/// Reads the versions of the file at `path`, if they may be equal.
+async fn digests(host: &dyn Host, sources: &Sources, union: &FileUnion, path: &str) -> Result<Digests, Problem> {
+    let mut digests = Digests::default();
+    for (&rank, source) in sources {
+        if union.requests_to_compare(rank, Path::new(path)).is_empty() {
+            continue;
+        }
+        let mut pieces = request(host, source, path, false).await?;
+        while let Some(piece) = source.call(pieces.message()).await? {
+            digests.add(rank, &piece);
+        }
+    }
+    Ok(digests)
 }
 
 /// Returns the node's refusal if it has the attempt's directory, but not the path.
@@ -83,13 +118,13 @@ async fn add_node(
     host: &dyn Host,
     source: &RankAgent,
     path: &str,
-    (union, node): (&mut FileUnion, usize),
+    (union, rank): (&mut FileUnion, u32),
 ) -> Result<Option<Problem>, Problem> {
     let listed = async {
         let mut pieces = request(host, source, path, true).await?;
         while let Some(piece) = source.call(pieces.message()).await? {
-            piece.file.into_iter().for_each(|file| union.add(node, file));
-            if union.files().len() > MAX_MERGED_FILES {
+            piece.file.into_iter().for_each(|file| union.add(rank, file));
+            if union.len() > MAX_MERGED_FILES {
                 let what =
                     format!("the job's nodes have more than {MAX_MERGED_FILES} files there: name a path or a rank");
                 return Err(Problem::from(proto::error::refusal(proto::reason::TOO_LARGE, what)));
@@ -132,7 +167,7 @@ pub(crate) async fn request(
 pub(super) struct ListParams {
     #[schemars(range(max = MAX_JOB_ID))]
     id: u64,
-    /// Only the node of this rank. Defaults to all nodes, of which the lowest rank that wrote a file wins.
+    /// Only the node of this rank. Defaults to all nodes: a path is listed for each one that wrote it.
     rank: Option<u32>,
     /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
@@ -170,16 +205,19 @@ pub(super) struct File {
     executable: bool,
     /// The node that it is read from.
     node: String,
+    /// The rank with which to request this version of the file.
+    rank: u32,
 }
 
 impl File {
-    fn new(file: &v1::LeftFile, source: &RankAgent) -> Self {
+    fn new(file: &v1::LeftFile, rank: u32, source: &RankAgent) -> Self {
         Self {
             path: String::from_utf8_lossy(&file.path).into_owned(),
             size: file.size,
             modified: view::Timestamp::optional(file.modified_unix_ms.try_into().unwrap_or(0)),
             executable: file.executable,
             node: source.node.clone(),
+            rank,
         }
     }
 }
@@ -191,22 +229,25 @@ pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Res
     let before: usize = if page.is_empty() { 0 } else { page.parse().map_err(wrong)? };
     let (host, limit) = (&*cx.state.host, limit.unwrap_or(MAX_PAGE_SIZE) as usize);
     let params = FileParams { id, path, rank, attempt, allow_stale };
-    let (first, others) = sources(&cx, &params).await?;
+    let sources = sources(&cx, &params).await?;
+    let first_rank = rank.unwrap_or(0);
+    let first = &sources[&first_rank];
     let (attempt, node) = (first.attempt, first.node.clone());
     // One more than the page has, if there are that many.
     let mut files = Vec::new();
-    if others.is_empty() {
-        let (mut pieces, mut seen) = (request(host, &first, &params.path, true).await?, 0);
+    if sources.len() == 1 {
+        let (mut pieces, mut seen) = (request(host, first, &params.path, true).await?, 0);
         while files.len() <= limit
             && let Some(piece) = first.call(pieces.message()).await?
         {
             let Some(file) = piece.file else { continue };
             seen += 1;
-            files.extend((seen > before).then(|| File::new(&file, &first)));
+            files.extend((seen > before).then(|| File::new(&file, first_rank, first)));
         }
     } else {
-        let (union, sources) = merge(host, (first, others), &params.path).await?;
-        files.extend(union.files().skip(before).take(limit + 1).map(|it| File::new(&it.file, &sources[it.node])));
+        let union = merge(host, &sources, &params.path).await?;
+        let page = union.files().skip(before).take(limit + 1);
+        files.extend(page.map(|it| File::new(&it.file, it.rank, &sources[&it.rank])));
     }
     let next_page = (files.len() > limit).then(|| (before + limit).to_string());
     files.truncate(limit);
@@ -216,12 +257,13 @@ pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Res
 pub(super) async fn fetch(cx: Context, Params(params): Params<FileParams>) -> Result<Response, Problem> {
     let permit = cx.state.stream_permit()?;
     let (host, named) = (&*cx.state.host, Path::new(&params.path));
-    let (mut source, others) = sources(&cx, &params).await?;
-    if !others.is_empty() {
-        let (union, mut sources) = merge(host, (source, others), &params.path).await?;
-        // The node of any file will tell that the path is a directory.
-        source = sources.swap_remove(union.files().next().map_or(0, |file| file.node));
-    }
+    let sources = sources(&cx, &params).await?;
+    let rank = if sources.len() == 1 {
+        params.rank.unwrap_or(0)
+    } else {
+        rank_with_file(host, &sources, &params.path).await?
+    };
+    let source = sources[&rank].clone();
     let mut pieces = request(host, &source, &params.path, false).await?;
     // Of a directory the agent sends the files below it.
     let is_named = |file: &v1::LeftFile| named.ends_with(path_of(file));

@@ -37,6 +37,8 @@ pub(super) enum Event<'a> {
 #[derive(Default)]
 pub(super) struct Listing {
     pub files: Vec<v1::LeftFile>,
+    /// For a gang, the first rank on the node of each file. Otherwise empty.
+    pub ranks: Vec<u32>,
     pub remarks: Vec<String>,
     pub failure: Option<Failure>,
 }
@@ -71,7 +73,7 @@ pub(super) async fn download(
         transfers.extend(expand(client, nodes, wanted).await?);
     }
     let mut seen = std::collections::HashSet::new();
-    transfers.retain(|transfer| seen.insert(transfer.clone()));
+    transfers.retain(|transfer| seen.insert((transfer.path.clone(), transfer.above.clone())));
     if wanted.len() > 1 {
         check_collisions(client, nodes, &transfers, to).await?;
     }
@@ -122,7 +124,7 @@ fn without(links: &[String]) -> Option<String> {
 /// Refuses different files with the same destination. Errors in listing them are left for the copy to report.
 async fn check_collisions(client: &Client, nodes: &Nodes, transfers: &[Transfer], to: &Path) -> Result<(), Failure> {
     let mut origins = HashMap::<PathBuf, PathBuf>::new();
-    for Transfer { path, above } in transfers {
+    for Transfer { path, above, .. } in transfers {
         let Listing { files, failure, .. } = nodes.list(client, path).await;
         for file in files {
             let name = path_of(&file).to_owned();
@@ -143,7 +145,7 @@ async fn check_collisions(client: &Client, nodes: &Nodes, transfers: &[Transfer]
 pub(super) async fn copy(
     client: &Client,
     source: &Source,
-    Transfer { path, above }: &Transfer,
+    Transfer { path, above, .. }: &Transfer,
     (to, force): (&Path, bool),
     select: &dyn Fn(v1::LeftFile) -> Option<v1::LeftFile>,
     report: &mut dyn FnMut(Event<'_>),

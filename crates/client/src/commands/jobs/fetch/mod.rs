@@ -25,6 +25,7 @@ use crate::output::humanize::moment;
 use crate::output::{self, Format, Row};
 use crate::process::signals::Signals;
 use crate::selectors::JobSelector;
+use download::Listing;
 use nodes::{MAX_CONCURRENT_NODES, Nodes};
 use paths::Wanted;
 
@@ -44,7 +45,7 @@ pub struct Args {
     /// Overwrite existing files
     #[arg(long, requires = "paths")]
     force: bool,
-    /// Fetch only from the node of this rank (process number) [default: all nodes; the lowest rank that wrote a file wins]
+    /// Fetch only from the node of this rank (process number) [default: all nodes]
     #[arg(long, short = 'r', value_name = "N")]
     rank: Option<u32>,
     /// Fetch from this attempt [default: the latest]
@@ -128,10 +129,11 @@ impl Fetch {
         let (mut nodes, mut remarks) = (Nodes::single(first), Vec::from_iter(remark));
         if self.reads_all_nodes {
             let ranks = first_ranks(job, self.which.attempt).into_iter().skip(1);
-            let mut sources = stream::iter(ranks).map(|rank| self.source(job, rank)).buffered(MAX_CONCURRENT_NODES);
-            while let Some(found) = sources.next().await {
+            let sources = stream::iter(ranks).map(|rank| async move { (rank, self.source(job, rank).await) });
+            let mut sources = sources.buffered(MAX_CONCURRENT_NODES);
+            while let Some((rank, found)) = sources.next().await {
                 remarks.extend(found.as_ref().ok().and_then(|(_, remark)| remark.clone()));
-                nodes.others.push(found.map(|(source, _)| source));
+                nodes.others.push((rank, found.map(|(source, _)| source)));
             }
         }
         Ok((nodes, remarks))
@@ -158,8 +160,14 @@ impl Fetch {
             .advise(format!("bring the node back for other files, or fetch only {part}")))
     }
 
-    fn print_listing(&self, rows: Vec<Row>) {
-        output::rows(self.format, &["FILE", "BYTES", "MODIFIED"], rows);
+    fn print_listing(&self, mut rows: Vec<Row>) {
+        let mut headers = vec!["FILE", "BYTES", "MODIFIED"];
+        if rows.iter().any(|row| row.cells.len() > headers.len()) {
+            headers.push("RANK");
+            // The tasks of one array may differ in their number of nodes.
+            rows.iter_mut().for_each(|row| row.cells.resize(headers.len(), "0".to_owned()));
+        }
+        output::rows(self.format, &headers, rows);
     }
 }
 
@@ -174,15 +182,24 @@ fn working_directory(job: &v1::Job) -> Option<String> {
     Some(format!("it was submitted to run in {directory}, so look for its files there"))
 }
 
-/// `directory` is where a download of everything would put the file.
-fn listed(directory: &Path, file: &v1::LeftFile) -> Row {
-    let name = directory.join(path_of(file)).to_string_lossy().into_owned();
-    let modified = i64::try_from(file.modified_unix_ms).unwrap_or(0);
-    Row {
-        cells: vec![name.clone(), file.size.to_string(), moment(modified)],
-        json: serde_json::json!({ "path": name, "bytes": file.size, "modified": output::time(modified) }),
-        name,
+/// `directory` is where a download of everything would put the files.
+fn listed(directory: &Path, listing: &Listing) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for (at, file) in listing.files.iter().enumerate() {
+        let name = directory.join(path_of(file)).to_string_lossy().into_owned();
+        let modified = i64::try_from(file.modified_unix_ms).unwrap_or(0);
+        let mut row = Row {
+            cells: vec![name.clone(), file.size.to_string(), moment(modified)],
+            json: serde_json::json!({ "path": name, "bytes": file.size, "modified": output::time(modified) }),
+            name,
+        };
+        if let Some(rank) = listing.ranks.get(at) {
+            row.cells.push(rank.to_string());
+            row.json["rank"] = (*rank).into();
+        }
+        rows.push(row);
     }
+    rows
 }
 
 /// Prints the paths of the copies: as they arrive, or as one JSON document at the end.

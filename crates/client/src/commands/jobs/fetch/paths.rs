@@ -5,10 +5,12 @@ use std::path::{Component, Path, PathBuf};
 use globset::{GlobBuilder, GlobMatcher};
 
 /// A file or directory to copy. The copy's path is `path` without `above`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug)]
 pub(super) struct Transfer {
     pub path: PathBuf,
     pub above: PathBuf,
+    /// A pattern has selected it. Otherwise the user has named it.
+    pub is_match: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -41,7 +43,8 @@ impl Wanted {
 
     /// `ckpt/model.pt` is copied to `model.pt`, and `out/ckpt` to the directory `ckpt`.
     pub fn literal(&self) -> Transfer {
-        Transfer { path: self.path.clone(), above: self.path.parent().unwrap_or(Path::new("")).to_owned() }
+        let above = self.path.parent().unwrap_or(Path::new("")).to_owned();
+        Transfer { path: self.path.clone(), above, is_match: false }
     }
 
     /// The files and directories that match, given the files below [`Self::base`]. Copies keep their paths below it, so
@@ -59,7 +62,7 @@ impl Wanted {
         let mut paths: Vec<PathBuf> = files.iter().filter_map(highest_match).collect();
         paths.sort();
         paths.dedup();
-        paths.into_iter().map(|path| Transfer { path, above: base.clone() }).collect()
+        paths.into_iter().map(|path| Transfer { path, above: base.clone(), is_match: true }).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use proto::v1;
 
-use super::download::{self, Event, Listing};
+use super::download::{self, Event};
 use super::nodes::Nodes;
 use super::{Copies, Fetch, listed, working_directory};
 use crate::agents::source::{OutputSelector, Source, source};
@@ -44,20 +44,20 @@ pub(super) async fn run(fetch: &Fetch, job: &v1::Job) -> Outcome {
 }
 
 async fn list(fetch: &Fetch, job: &v1::Job, nodes: &Nodes) -> Outcome {
-    let Listing { files, remarks, mut failure } = nodes.list(&fetch.follower.client, Path::new("")).await;
-    if let Some(failure) = failure.take_if(|_| files.is_empty()) {
-        return Err(failure);
-    }
-    if files.is_empty() {
+    let listing = nodes.list(&fetch.follower.client, Path::new("")).await;
+    if listing.files.is_empty() {
+        if let Some(failure) = listing.failure {
+            return Err(failure);
+        }
         let hint = elsewhere(fetch, job, &nodes.first).await.map(|hint| format!(" {}.", sentence(&hint)));
         let place = if nodes.others.is_empty() { nodes.first.node.as_str() } else { "any node" };
         let hint = crate::output::visible(&hint.unwrap_or_default());
         eprintln!("Job {} left no files in its own directory on {place}.{hint}", job.id);
     }
     // What could be read is listed in spite of a failure.
-    fetch.print_listing(files.iter().map(|file| listed(Path::new(""), file)).collect());
-    remarks.iter().for_each(|remark| eprintln!("{remark}"));
-    failure.map_or(Ok(ExitCode::SUCCESS), Err)
+    fetch.print_listing(listed(Path::new(""), &listing));
+    listing.remarks.iter().for_each(|remark| eprintln!("{remark}"));
+    listing.failure.map_or(Ok(ExitCode::SUCCESS), Err)
 }
 
 /// Where the files may be that `searched` lacks.

@@ -105,7 +105,7 @@ async fn fetch_task(
     }
     let result = if fetch.wanted.is_empty() {
         let listing = nodes.list(client, "".as_ref()).await;
-        fetched.listing = listing.files.iter().map(|file| listed(&directory, file)).collect();
+        fetched.listing = listed(&directory, &listing);
         fetched.remarks.extend(listing.remarks);
         listing.failure.map_or(Ok(()), Err)
     } else {
