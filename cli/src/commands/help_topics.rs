@@ -76,7 +76,8 @@ ARES_EXPORT override them.
 Variables set in a job:
 
   RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, NODE_RANK, MASTER_ADDR, MASTER_PORT
-                        same as under torchrun
+                        same as under torchrun. A job with a single rank gets the first four only with
+                        --rank-variables on
   CUDA_VISIBLE_DEVICES  GPU UUIDs. With one GPU per rank, lists all the job's GPUs on the node, and
                         LOCAL_RANK indexes the rank's own, as under torchrun. Otherwise, or with
                         --env ARES_GPU_BIND=rank, lists only the rank's GPUs, starting at device 0.

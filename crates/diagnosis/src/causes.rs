@@ -139,6 +139,18 @@ const CAUSES: &[Cause] = &[
         is_secondary: false,
         patterns: &[&["invalid literal for int()", "'GPU-"]],
     },
+    Cause {
+        code: "RANK_VARIABLES_UNSET",
+        advice: "a job with a single rank has no RANK: submit it with --rank-variables on, or add --ranks-per-node",
+        is_secondary: false,
+        patterns: &[
+            &["environment variable RANK expected"],
+            &["environment variable WORLD_SIZE expected"],
+            &["KeyError: 'RANK'"],
+            &["KeyError: 'LOCAL_RANK'"],
+            &["KeyError: 'WORLD_SIZE'"],
+        ],
+    },
     DISK_FULL,
     Cause {
         code: "WRITE_FAILED",

@@ -125,6 +125,11 @@ fn known_error_messages_map_to_their_causes() {
         ("\x1b[1;35mModuleNotFoundError\x1b[0m: No module named 'x'", Some("MISSING_MODULE")),
         ("cp: error writing 'x': No space left on device", Some("DISK_FULL")),
         ("ValueError: invalid literal for int() with base 10: 'GPU-52a3'", Some("GPU_UUID_REJECTED")),
+        (
+            "ValueError: env:// rendezvous: environment variable RANK expected, but not set",
+            Some("RANK_VARIABLES_UNSET"),
+        ),
+        ("KeyError: 'LOCAL_RANK'", Some("RANK_VARIABLES_UNSET")),
         ("RuntimeError: unable to write to file </torch_1_2>: No space left on device", Some("SHARED_MEMORY_FULL")),
         ("RuntimeError: [enforce fail at inline_container.cc:1] . unexpected pos 7 vs 5", Some("WRITE_FAILED")),
         ("  File \"a.py\", line 1\n    SemLock()\nOSError: [Errno 28] No space left on device", None),

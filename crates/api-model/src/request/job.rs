@@ -106,10 +106,12 @@ pub struct JobRequest {
     #[schemars(description = "How CUDA_VISIBLE_DEVICES identifies GPUs; defaults to uuid")]
     pub gpu_ids: String,
     /// Set RANK, LOCAL_RANK, WORLD_SIZE and related variables: `on` (or `always`), `off` for frameworks that launch
-    /// their own processes, or `auto` to set them only if the job has several ranks
-    #[arg(long, default_value = "on", value_name = "on|off|auto", value_parser = rank_variables())]
+    /// their own processes, or `auto` to set them only if the job has several ranks [default: auto]
+    #[arg(long, value_name = "on|off|auto", value_parser = rank_variables())]
     #[arg(help_heading = MACHINES, hide_possible_values = true)]
-    #[schemars(description = "Whether to set RANK, WORLD_SIZE and related variables; defaults to true")]
+    #[schemars(
+        description = "Whether to set RANK, WORLD_SIZE and related variables; by default only with several ranks"
+    )]
     #[schemars(with = "Option<bool>")]
     pub rank_variables: Option<RankVariables>,
     /// Minimum predicted bandwidth between the job's GPUs on a node, such as 100GB/s
@@ -440,9 +442,9 @@ pub struct JobRequest {
     #[arg(skip)]
     #[schemars(range(min = 0.001, max = 0.999))]
     pub gpu_share: Option<f64>,
-    /// Omit the rank variables if the job has a single rank
+    /// Omit the rank variables if the job has a single rank; the default unless rank_variables is given
     #[arg(skip)]
-    pub auto_rank_variables: bool,
+    pub auto_rank_variables: Option<bool>,
     /// With array or items: most tasks that run at once; 0 is no limit
     #[arg(skip)]
     pub array_limit: u32,
@@ -644,9 +646,10 @@ impl JobRequest {
             mail_types: mail_type,
             mail_user,
         };
-        let rank_variables = match rank_variables.unwrap_or_default() {
-            RankVariables::On if auto_rank_variables => RankVariables::Auto,
-            mode => mode,
+        let rank_variables = match (rank_variables, auto_rank_variables) {
+            (None | Some(RankVariables::On), Some(true)) | (None, None) => RankVariables::Auto,
+            (None, Some(false)) => RankVariables::On,
+            (Some(mode), _) => mode,
         };
         let warning = signal.value();
         let env: HashMap<String, String> = env.into_iter().map(Input::value).collect();

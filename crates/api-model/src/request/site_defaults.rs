@@ -195,7 +195,7 @@ fn merge_gpu_model(job: &mut Parts, site: &Parts) {
 }
 
 fn merge_rank_variables(job: &mut Parts, site: &Parts) {
-    if !job.body.no_rank_variables && !job.body.auto_rank_variables {
+    if !job.body.no_rank_variables {
         job.body.no_rank_variables = site.body.no_rank_variables;
         job.body.auto_rank_variables = site.body.auto_rank_variables;
     }

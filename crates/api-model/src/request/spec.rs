@@ -143,7 +143,7 @@ impl Flags {
         flags.text("--device", sorted_pairs(devices, ':').join(","));
         flags.text_if(gpu_indexes, "--gpu-ids", "index");
         flags.text_if(no_rank_variables, "--rank-variables", "off");
-        flags.text_if(auto_rank_variables, "--rank-variables", "auto");
+        flags.text_if(!no_rank_variables && !auto_rank_variables, "--rank-variables", "on");
         flags.text_if(priority_class.is_empty() && priority != 0, "--priority", priority);
         flags.text("--priority-class", priority_class);
         flags.text_if(nice != 0, "--nice", nice);
@@ -223,16 +223,15 @@ fn sorted_pairs(map: HashMap<String, impl std::fmt::Display>, separator: char) -
 }
 
 /// Rewrites the fields that have a substitute at a lower feature level. `B:` was always accepted and ignored there, and
-/// `--rank-variables auto` becomes `on` or `off` unless the number of ranks depends on the placement.
+/// `--rank-variables auto` becomes `on` if the job may have several ranks.
 pub fn downgrade(spec: &mut v1::JobSpec, level: u32) {
     let Some(body) = spec.body.as_mut().filter(|_| level < 4) else { return };
     body.batch_signal = false;
     let Some(shape) = spec.shape.as_ref().filter(|_| body.auto_rank_variables) else { return };
     let has_several_ranks = shape.nodes > 1 || shape.ranks_per_node > 1;
     let may_be_spread = shape.nodes == 0 && shape.gpus_per_rank.max(shape.most_gpus_per_rank) > 1;
-    if has_several_ranks || !may_be_spread {
-        (body.auto_rank_variables, body.no_rank_variables) = (false, !has_several_ranks);
-    }
+    body.auto_rank_variables = false;
+    body.no_rank_variables = level >= 2 && !has_several_ranks && !may_be_spread;
 }
 
 /// The flag for each field that the cluster may name in a refusal.

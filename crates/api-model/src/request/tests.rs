@@ -57,7 +57,7 @@ fn sweep_items_are_kept_verbatim_and_create_an_array() {
 #[test]
 fn downgrading_a_spec_to_feature_level_3_replaces_newer_options() {
     for (nodes, gpus, is_auto, is_off) in
-        [(1, 4, false, true), (0, 1, false, true), (2, 4, false, false), (0, 4, true, false)]
+        [(1, 4, false, true), (0, 1, false, true), (2, 4, false, false), (0, 4, false, false)]
     {
         let warning = json!({ "signal": 10, "before_ms": 1, "batch": true });
         let request = json!({ "nodes": nodes, "gpus_per_rank": gpus, "auto_rank_variables": true, "warning": warning });

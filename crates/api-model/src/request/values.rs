@@ -109,10 +109,9 @@ impl From<Warning> for v1::Warning {
 }
 
 /// When a job gets RANK, WORLD_SIZE and related variables.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "bool")]
 pub enum RankVariables {
-    #[default]
     On,
     Off,
     /// Only if it has several ranks.

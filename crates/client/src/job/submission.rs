@@ -22,10 +22,6 @@ pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(
     }
     let level = level(client).await?;
     downgrade(spec, level);
-    // `ares init` writes this option, so a refusal would block the whole project.
-    if level < 4 && std::mem::take(&mut spec.body.get_or_insert_default().auto_rank_variables) {
-        eprintln!("--rank-variables auto needs feature level 4, so this job uses on. For a single process, pass off.");
-    }
     check_level(level, &gated_options(&*spec))?;
     if level < 2 {
         let body = spec.body.get_or_insert_default();

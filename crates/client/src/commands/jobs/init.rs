@@ -59,9 +59,6 @@ upload = {upload}
 # Variables to copy from your environment. Keep secrets there, not in this file.
 export = ["HF_*", "WANDB_*", "NCCL_*", "FI_*", "UCX_*"]
 
-# Set RANK and LOCAL_RANK only in jobs with several ranks. With them, a single process may use just one of its GPUs.
-rank-variables = "auto"
-
 # List GPUs by number in CUDA_VISIBLE_DEVICES, as DeepSpeed and some versions of vLLM require.
 gpu-ids = "index"
 
