@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use client::commands::jobs::run::{View, no_array, submit_and_stream};
+use client::commands::jobs::run::{View, complete, no_array, submit_and_stream};
 use client::connect::user;
 use client::exit::{FAILURE, Failure, Outcome, UNAVAILABLE};
 use client::global::Global;
@@ -31,12 +31,15 @@ const NO_CONTAINERS: &str = "NO_CONTAINERS";
 const JOB_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub fn run(args: DevArgs, global: Global) -> Outcome {
-    let spec = if args.job.has_command() { Some(args.job.spec(0, Some(Start::Here))?) } else { None };
+    let mut spec = if args.job.has_command() { Some(args.job.spec(0, Some(Start::Here))?) } else { None };
     if let Some(failure) = spec.as_ref().and_then(no_array) {
         return Err(failure.advise(
             "run ares dev without a command to start a local cluster, then use ares submit with the same options \
              from another shell",
         ));
+    }
+    if let Some(spec) = &mut spec {
+        complete(&args.job, spec)?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     // Listens before the directory exists, so that an interrupted start leaves none behind.

@@ -5,3 +5,4 @@ pub mod file;
 pub mod shell_script;
 pub(crate) mod slips;
 pub(crate) mod stdin;
+pub(crate) mod variable_reads;

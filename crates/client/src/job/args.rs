@@ -10,7 +10,7 @@ use super::explicit::ExplicitOptions;
 use super::flags::{parse_pairs, texts};
 use super::{
     container, default_name, dependencies, directory, env_file, environment, federation, files, inputs, mail,
-    python_path, sweep,
+    python_path,
 };
 use crate::connect::calls::ahead_ms;
 use crate::exit::Failure;
@@ -75,12 +75,6 @@ impl JobArgs {
         })
     }
 
-    /// Whether the time limit is a plain number, which other schedulers read as minutes.
-    pub fn has_unitless_limit(&self) -> bool {
-        let limit = self.request.time_limit.text();
-        !limit.is_empty() && limit.bytes().all(|byte| byte.is_ascii_digit())
-    }
-
     /// Whether the options name a number of GPUs.
     pub fn requests_gpus(&self) -> bool {
         self.request.total_gpus().is_some() || self.request.gpus_per_node > 0 || self.requests_share()
@@ -110,19 +104,44 @@ impl JobArgs {
         Ok(())
     }
 
-    /// The warning about a sweep file that may not be read as intended.
-    pub fn sweep_warning(&self) -> Option<String> {
-        self.request.items.as_ref().and_then(sweep::format_warning)
+    /// The `NAME=VALUE` and `NAME` of `--env`, and of its key in the project.
+    pub(crate) fn given_variables(&self) -> Vec<String> {
+        let mut given = texts(&self.request.env);
+        given.extend(self.context.project.iter().flat_map(|project| project.env.clone()));
+        given
     }
 
-    /// The warnings about a Python environment and well-known variables that the job lacks, unless the user chose that.
-    pub fn export_warnings(&self, spec: &v1::JobSpec) -> Vec<String> {
-        let Some(body) = &spec.body else { return Vec::new() };
-        let drops_environment = self.upload_dir().is_some() && !self.has_image() && self.request.export.is_none();
-        let dropped = drops_environment.then(|| environment::dropped_environment_warning(body));
-        let is_chosen = self.context.project.is_some() || self.request.no_project || self.request.export.is_some();
-        let unexported = (!is_chosen).then(|| environment::unexported_warning(&body.env));
-        [dropped, unexported].into_iter().flatten().flatten().collect()
+    pub(super) fn has_default_rank_variables(&self) -> bool {
+        self.request.rank_variables.is_none()
+    }
+
+    /// Whether the user has chosen `--export none`, here or in a setting.
+    pub(super) fn exports_nothing_unasked(&self) -> Result<bool, Failure> {
+        Ok(environment::chosen_export(self.request.export.as_deref(), self.project_export())?.is_none())
+    }
+
+    fn project_export(&self) -> &str {
+        self.context.project.as_ref().map_or("", |project| &project.export)
+    }
+
+    /// The note about well-known variables that the job lacks, unless the user has chosen what it gets.
+    pub(super) fn unexported_note(&self, body: &v1::Body) -> Option<String> {
+        if self.context.project.is_some() || self.request.no_project || self.request.export.is_some() {
+            return None;
+        }
+        environment::unexported_note(&body.env)
+    }
+
+    /// The directory of this machine that corresponds to the one in which the job starts.
+    pub(super) fn local_directory(&self, body: &v1::Body) -> PathBuf {
+        if !body.cwd.is_empty() {
+            return PathBuf::from(&body.cwd);
+        }
+        let here = std::env::current_dir().unwrap_or_default();
+        match self.upload_dir().map(std::fs::canonicalize) {
+            Some(Ok(upload)) if !here.starts_with(&upload) => upload,
+            _ => here,
+        }
     }
 
     /// The warning about mail types that have no effect.
@@ -244,7 +263,7 @@ impl JobArgs {
         request.min_gpu_mem.parse_optional(|text| gpu_memory_mib("--min-gpu-mem", text))?;
         request.gpu_mem.parse_optional(|text| gpu_memory_mib("--gpu-mem", text))?;
         request.min_bandwidth.parse_optional(rate_mbps)?;
-        request.time_limit.parse_optional(|text| duration_ms("--time-limit", text))?;
+        request.time_limit.parse_optional(|text| with_unit_ms("--time-limit", text))?;
         request.checkpoint_signal.parse_optional(|text| parse_signal("--checkpoint-signal", text))?;
         request.retry_initial.parse(|text| duration_ms("--retry-initial", text))?;
         request.retry_max.parse(|text| duration_ms("--retry-max", text))?;
@@ -287,13 +306,12 @@ impl JobArgs {
     }
 
     fn environment(&self, cwd: &str) -> Result<Vec<Input<(String, String)>>, Failure> {
-        let project = self.context.project.as_ref().map_or("", |project| &project.export);
         let origin = match self.upload_dir() {
             _ if self.has_image() => environment::Origin::Image,
             Some(_) => environment::Origin::Upload,
             None => environment::Origin::Node,
         };
-        let mut env = environment::exported(self.request.export.as_deref(), project, origin)?;
+        let mut env = environment::exported(self.request.export.as_deref(), self.project_export(), origin)?;
         env.extend(self.file_env.clone());
         env.extend(environment::parse_env_flags(&texts(&self.request.env))?);
         if env.contains_key("PATH") {

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
 use job_runtime::node_defaults::NodeDefaults;
+use job_runtime::script::first_line;
 use job_runtime::variables::is_job_default;
 use proto::PATH_IN_HOME;
 use proto::filter::is_like;
 
+use super::scripts::Scripts;
 use crate::exit::Failure;
 use crate::settings::{self, Key};
 use crate::values::pairs;
@@ -21,7 +23,7 @@ pub const VIRTUAL_ENV_ROOTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 /// The environment's name, set together with CONDA_PREFIX.
 const CONDA_NAME: &str = "CONDA_DEFAULT_ENV";
 /// Variables of the login, the machine or the shell, which would be wrong on another machine.
-pub const HOST_VARIABLES: [&str; 12] =
+const HOST_VARIABLES: [&str; 12] =
     ["HOME", "USER", "LOGNAME", "SHELL", "PWD", "OLDPWD", "SHLVL", "_", "HOSTNAME", "TMPDIR", "TERM", "SSH_AUTH_SOCK"];
 
 /// The part of the user's environment that a job gets: `none`, `all`, or names and patterns plus the activated environment.
@@ -47,6 +49,11 @@ impl Export {
             }
         }
         Ok(export)
+    }
+
+    /// Whether it is `none`, perhaps with names: the job gets nothing that its user has not named.
+    pub fn is_none(&self) -> bool {
+        !self.activated
     }
 
     /// The exported variables. A named variable that is not set is left out, or refused if `strict`.
@@ -92,33 +99,44 @@ pub enum Origin {
     Image,
 }
 
-/// The variables that a job gets by `--export`, else by the user's settings. The project's list is added, except after
-/// `--export none`.
-pub fn exported(option: Option<&str>, project: &str, origin: Origin) -> Result<HashMap<String, String>, Failure> {
-    let own = own_variables();
+/// `--export`, or else the user's setting. The project's list is added, except after `--export none`.
+pub fn chosen_export(option: Option<&str>, project: &str) -> Result<Export, Failure> {
     let list = match option {
-        Some(list) => {
-            let export = Export::parse(list)?;
-            let env = export.select(&own, true)?;
-            if !export.activated {
-                return Ok(env);
-            }
-            list.to_owned()
-        }
-        None if !Export::parse(project)?.activated => "none".to_owned(),
+        Some(list) if Export::parse(list)?.is_none() => return Export::parse(list),
+        Some(list) => list.to_owned(),
+        None if Export::parse(project)?.is_none() => String::new(),
         None => settings::chosen(Key::Export)?.unwrap_or_default(),
     };
-    let mut export = Export::parse(&format!("{list},{project}"))?;
+    Export::parse(&format!("{list},{project}"))
+}
+
+/// The variables that a job gets by [`chosen_export`].
+pub fn exported(option: Option<&str>, project: &str, origin: Origin) -> Result<HashMap<String, String>, Failure> {
+    let own = own_variables();
+    let asked = Export::parse(option.unwrap_or_default())?;
+    // A project lists what its users may have set, but the option names what this user has.
+    asked.select(&own, true)?;
+    let mut export = chosen_export(option, project)?;
     let gets_own_tools = export.activated && origin != Origin::Image;
-    if option.is_none() && origin != Origin::Node {
+    if origin != Origin::Node {
         // A saved `all` would bring this machine's PATH and activated environment along.
-        export = Export { all: Export::parse(project)?.all, activated: false, names: export.names };
+        export.all &= asked.all || Export::parse(project)?.all;
+        export.activated = false;
     }
+    // The environment's root alone would not make the job use its programs.
+    let names_environment = VIRTUAL_ENV_ROOTS.iter().any(|root| export.names.iter().any(|name| is_like(root, name)));
+    export.activated |= names_environment && origin != Origin::Image;
     let mut env = export.select(&own, false)?;
     if gets_own_tools {
         env.extend(path_in_home(&own).map(|dirs| (PATH_IN_HOME.to_owned(), dirs)));
     }
     Ok(env)
+}
+
+/// The user's variables that `--export all` copies.
+pub(super) fn portable_variables() -> BTreeMap<String, String> {
+    let all = Export { all: true, activated: false, names: Vec::new() };
+    all.select(&own_variables(), false).unwrap_or_default().into_iter().collect()
 }
 
 /// The entries of PATH below the user's home, such as `.local/bin`, except those of an activated environment. They are
@@ -154,26 +172,47 @@ fn own_variables() -> BTreeMap<String, String> {
         .collect()
 }
 
-/// For a job with an upload, if a Python environment is active here and the job would find another `python3`.
-pub(super) fn dropped_environment_warning(body: &proto::v1::Body) -> Option<String> {
+/// An upload does not get the active Python environment unasked, since an editable install in it would import the
+/// original files. Refuses a job that would therefore run another Python than its user's shell does.
+pub(super) fn check_uses_active_environment(body: &proto::v1::Body, scripts: &Scripts) -> Result<(), Failure> {
+    /// With these, a job chooses or makes its own environment.
+    const MANAGERS: [&str; 7] = ["uv", "pixi", "poetry", "conda", "micromamba", "venv", "virtualenv"];
     let active = activated(&own_variables());
-    let name = VIRTUAL_ENV_ROOTS.into_iter().find(|name| active.contains_key(*name))?;
-    let chooses_python = body.argv.first().is_some_and(|program| program == "uv" || program.starts_with('/'));
-    (!chooses_python && !body.env.contains_key(name) && !body.env.contains_key("PATH")).then(|| {
-        format!(
-            "An upload does not use your active Python environment. Start the command with uv run or, if the nodes \
-             see the environment, add --export {name}."
-        )
-    })
+    let Some(root) = VIRTUAL_ENV_ROOTS.into_iter().find(|name| active.contains_key(*name)) else { return Ok(()) };
+    let words = scripts.words(body);
+    let chooses_environment = words.iter().any(|word| MANAGERS.contains(&word.as_str()) || word.ends_with("/activate"));
+    if chooses_environment || body.env.contains_key(root) || body.env.contains_key("PATH") {
+        return Ok(());
+    }
+    let dirs = active.get(PATH_PREPEND).map_or("", String::as_str);
+    let Some(program) = words.iter().find(|word| dirs.split(':').any(|dir| is_python_program(Path::new(dir), word)))
+    else {
+        return Ok(());
+    };
+    let problem = format!("an upload does not get your active environment, so the job would run another {program}");
+    Err(Failure::usage(problem).advise(format!(
+        "start the command with uv run, add --export {root} if the nodes see the environment, or add --export none to \
+         use the nodes' own"
+    )))
 }
 
-/// Libraries read these variables, so no check of the job's scripts finds them missing.
-pub(super) fn unexported_warning(env: &HashMap<String, String>) -> Option<String> {
-    let is_missing = |name: &&str| !env.contains_key(*name) && std::env::var_os(name).is_some_and(|it| !it.is_empty());
-    let names: Vec<&str> = ["HF_HOME", "HF_TOKEN", "WANDB_API_KEY"].into_iter().filter(is_missing).collect();
-    (!names.is_empty()).then(|| {
-        format!("The job will not get your {}. Run ares init, or add --export {}.", names.join(", "), names.join(","))
-    })
+/// Whether `dir` has a program of this name that is Python or is written in it.
+fn is_python_program(dir: &Path, name: &str) -> bool {
+    if name.contains('/') {
+        return false;
+    }
+    let Some(line) = first_line(&dir.join(name)) else { return false };
+    name.starts_with("python") || line.starts_with(b"#!") && String::from_utf8_lossy(&line).contains("python")
+}
+
+/// Libraries read these variables, so a job may or may not need them. Without them it fails, or downloads again.
+pub(super) fn unexported_note(env: &HashMap<String, String>) -> Option<String> {
+    let mut names = vec!["HF_HOME", "HF_TOKEN", "WANDB_API_KEY"];
+    names.retain(|name| !env.contains_key(*name) && std::env::var_os(name).is_some_and(|value| !value.is_empty()));
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!("The job will not get your {}. Run ares init, or add --export {}.", names.join(", "), names.join(",")))
 }
 
 /// The variables of `--env`: NAME=VALUE, or NAME alone for the user's own.

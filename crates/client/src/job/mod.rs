@@ -3,6 +3,7 @@
 
 mod args;
 pub mod changes;
+pub mod checks;
 mod container;
 pub mod default_name;
 pub mod dependencies;
@@ -15,9 +16,11 @@ mod files;
 pub mod flags;
 pub(crate) mod inputs;
 pub mod mail;
+mod needed_variables;
 pub(crate) mod notices;
 mod python_path;
 pub mod request_id;
+pub mod scripts;
 pub mod submission;
 pub mod sweep;
 

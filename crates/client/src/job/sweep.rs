@@ -1,7 +1,5 @@
 //! Files of sweeps: a task for each line, or for each element of a JSON list.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use api_model::request::{Items, item_line};
 use job_runtime::sweep_item::{Item, words};
 use proto::{Message, v1};
@@ -10,57 +8,49 @@ use vocabulary::Cause;
 
 use crate::exit::Failure;
 use crate::input::excerpt::Source;
+use crate::input::shell_script::code;
 use crate::input::slips;
-use crate::output::humanize::counted;
 
 /// The cluster's limit on a job's command, variables and items together.
 const MAX_BODY_KIB: usize = 256;
 
-/// `--each-line`. Blank lines are no tasks.
+/// `--each-line`. Blank lines and comments are no tasks.
 pub fn parse_lines(source: &Source) -> Result<Items, Failure> {
-    let (mut items, mut begin) = (Vec::new(), 0);
+    if [".csv", ".tsv"].iter().any(|extension| source.name.to_lowercase().ends_with(extension)) {
+        return Err(Failure::usage(format!("--each-line does not read tables such as {}", source.name)).advise(
+            "use --from-json for named parameters. If each line is a task's arguments, give the file another ending",
+        ));
+    }
+    let mut items = Vec::new();
+    let mut begin = 0;
     for line in source.text.split_inclusive('\n') {
         // Files that were joined have a byte order mark each.
         let rest = line.trim_start_matches('\u{feff}').trim_start();
-        let item = rest.trim_end();
+        let start = begin + (line.len() - rest.len());
+        let item = without_comment(rest).trim_end();
+        if item.starts_with('#') {
+            return Err(source
+                .error_at(&(start..start + 1), "this may be a comment or an argument")
+                .advise("put a space after the # for a comment, or quotes around an argument"));
+        }
         if let Err(quote) = words(item) {
-            let at = begin + (line.len() - rest.len()) + quote;
-            return Err(source.error_at(&(at..at + 1), "this quote is not closed").advise(
+            return Err(source.error_at(&(start + quote..start + quote + 1), "this quote is not closed").advise(
                 "lines are split as in a shell: use \\' for an apostrophe, or pass a list of strings to --from-json",
             ));
         }
-        items.extend(Some(item).filter(|item| !item.is_empty()));
+        if !item.is_empty() {
+            items.push(item);
+        }
         begin += line.len();
     }
     collect_items(source, items, false)
 }
 
-/// The warning about a table given as lines, or about `false` in JSON objects, which yields no argument.
-pub(super) fn format_warning(items: &Items) -> Option<String> {
-    if !items.are_json {
-        let is_table = [".csv", ".tsv"].iter().any(|extension| items.name.to_lowercase().ends_with(extension));
-        let warning = "--each-line does not parse CSV: every line becomes a task, including a header. \
-            Use --from-json for named parameters.";
-        return is_table.then(|| warning.to_owned());
-    }
-    let objects = items.text.lines().filter_map(|line| serde_json::from_str::<BTreeMap<String, &RawValue>>(line).ok());
-    let omitted = objects.flatten().filter(|(_, value)| value.get() == "false");
-    let flags: BTreeSet<String> = omitted.map(|(name, _)| format!("--{}", crate::output::visible(&name))).collect();
-    let example = flags.first()?.clone();
-    Some(format!(
-        "--from-json omits {} where the value is false. To pass {example}=false, write \"false\" in quotes.",
-        Vec::from_iter(flags).join(", ")
-    ))
-}
-
-/// The hint about lines that look like comments, and are tasks as all others.
-pub fn comment_hint(body: &v1::Body) -> Option<String> {
-    let attached = body.attached.as_ref().filter(|attached| !attached.json_items)?;
-    let count = attached.items.lines().filter(|item| item.starts_with('#')).count();
-    (count > 0).then(|| {
-        let lines = counted(u32::try_from(count).unwrap_or(u32::MAX), "line");
-        format!("--each-line turns every line into a task, including {lines} starting with #. Remove any comments.")
-    })
+/// A comment begins with a word of nothing but `#`. Another word that begins so may be a value, such as a colour.
+fn without_comment(line: &str) -> &str {
+    let before = code(line);
+    let rest = line[before.len()..].trim_start_matches('#');
+    if rest.is_empty() || rest.starts_with(char::is_whitespace) { before } else { line }
 }
 
 /// Rewords a size refusal if the sweep's items are the main cause.
@@ -143,13 +133,11 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_look_like_comments_get_a_hint() {
-        let message = |items: &str, json_items: bool| {
-            let attached = Some(v1::Attached { items: items.into(), json_items, ..Default::default() });
-            comment_hint(&v1::Body { attached, ..Default::default() })
-        };
-        assert!(message("# rates\n--lr 1", false).is_some_and(|message| message.contains("1 line starting with #")));
-        assert_eq!([message("--lr 1 # x", false), message("#", true)], [None, None]);
+    fn comments_and_tables_never_become_tasks() {
+        let text = "# it's rates\n#\n## more\n--lr 1 # best\n--colour #fff\n'#1' '# 2'\n";
+        assert_eq!(outcome(parse_lines(&source(text))), Ok(("--lr 1\n--colour #fff\n'#1' '# 2'".to_owned(), 3)));
+        assert!(parse_lines(&source("--lr 1\n#--lr 2\n")).is_err());
+        assert!(parse_lines(&Source { name: "rates.CSV".into(), text: "lr\n1\n".into() }).is_err());
     }
 
     #[test]

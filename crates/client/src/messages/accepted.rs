@@ -50,36 +50,6 @@ pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: 
     })
 }
 
-/// The hint for a job that wants a signal before its time limit, and has none.
-pub fn unlimited(spec: &v1::JobSpec) -> Option<&'static str> {
-    let is_warned = spec.body.as_ref().is_some_and(|body| body.warning.is_some());
-    (is_warned && spec.limit_ms == 0)
-        .then_some("--signal is sent before the time limit, but this job has none. Set one with --time-limit.")
-}
-
-/// The hint for a job of several processes on a node, of which each would start several more.
-pub fn launched_twice(spec: &v1::JobSpec) -> Option<String> {
-    const LAUNCHERS: [&str; 6] =
-        ["torchrun", "torch.distributed.run", "torch.distributed.launch", "mpirun", "mpiexec", "horovodrun"];
-    let (ranks, body) = (spec.shape.as_ref()?.ranks_per_node, spec.body.as_ref()?);
-    let attached = body.attached.clone().unwrap_or_default();
-    let lines = attached.script.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let words = body.argv.iter().map(String::as_str).chain(lines).flat_map(str::split_whitespace);
-    let words: Vec<&str> = words.map(|word| word.rsplit('/').next().unwrap_or(word)).collect();
-    let is_launcher = |at: &usize| match words[*at] {
-        "accelerate" => words.get(at + 1) == Some(&"launch"),
-        "deepspeed" => *at == 0,
-        word => LAUNCHERS.contains(&word),
-    };
-    let launcher = words[(0..words.len()).find(is_launcher)?];
-    (ranks > 1 && !attached.once).then(|| {
-        format!(
-            "{launcher} starts its own processes, and --ranks-per-node runs it {ranks} times on each node: use only \
-             one of the two."
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,12 +12,12 @@ pub fn duration_ms(option: &str, text: &str) -> Result<u64, Failure> {
     }
 }
 
-/// Like [`duration_ms`], but requires a unit. For an existing job's limit, Slurm users mean minutes, and reading
-/// seconds would end the job.
+/// Like [`duration_ms`], but requires a unit. By a plain number Slurm's users mean minutes, and reading seconds
+/// would end their jobs early.
 pub fn with_unit_ms(option: &str, text: &str) -> Result<u64, Failure> {
     let ms = duration_ms(option, text)?;
     if text.trim().parse::<f64>().is_ok() {
-        return Err(Failure::usage(format!("{option} {text} has no unit: nothing was changed"))
+        return Err(Failure::usage(format!("{option} {text} has no unit"))
             .advise(format!("use {text}m for minutes, or {text}s for seconds")));
     }
     Ok(ms)

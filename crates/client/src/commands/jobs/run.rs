@@ -20,9 +20,9 @@ use crate::global::Global;
 use crate::input::stdin::{is_piped, is_waiting};
 use crate::job::directory;
 use crate::job::submission::{adapt_to_level, explain_refusal};
+use crate::job::{JobArgs, checks};
 use crate::lint;
-use crate::lint::single_rank::unused_gpus_hint;
-use crate::messages::accepted::{infeasible_warning, launched_twice, print_warning, unlimited};
+use crate::messages::accepted::{infeasible_warning, print_warning};
 use crate::messages::attempts::could_not_start;
 use crate::messages::outcome::{failed_rank, report_job_end};
 use crate::output::humanize::limited;
@@ -44,13 +44,16 @@ pub fn run(mut args: RunArgs, global: Global) -> Outcome {
     args.job.has_terminal = args.pty;
     let mut spec = args.job.cluster_spec(0)?;
     spec.shape.get_or_insert_default().whole_nodes = args.srun_exclusive;
-    args.job.export_warnings(&spec).iter().for_each(|warning| eprintln!("{warning}"));
     if args.pty {
         terminal::demand()?;
         let body = spec.body.get_or_insert_default();
         body.terminal = true;
         terminal::describe(&mut body.env);
     }
+    if let Some(failure) = no_array(&spec) {
+        return Err(failure.advise("use ares submit with the same options, then ares logs -f last to follow all tasks"));
+    }
+    complete(&args.job, &mut spec)?;
     let client = client(&global)?;
     runtime()?.block_on(async {
         args.job.resolve_with_cluster(&client, &mut spec).await?;
@@ -59,6 +62,17 @@ pub fn run(mut args: RunArgs, global: Global) -> Outcome {
         let forwards = Forwards::bind(&args.forward, Location::Unplaced, None).await?;
         submit_and_stream(&client, spec, &global, (signals, view), forwards).await
     })
+}
+
+/// Connects the job to this command's input, and checks it.
+pub fn complete(job: &JobArgs, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+    let may_leave = spec.abroad.is_some();
+    if may_leave && is_waiting() {
+        return Err(Failure::usage("piped input cannot reach a job that may run in another cluster")
+            .advise("send it as a file with --upload, or add </dev/null"));
+    }
+    spec.body.get_or_insert_default().input = !may_leave && is_piped();
+    checks::complete(job, spec)
 }
 
 /// The refusal of an array, by the option that made it.
@@ -97,21 +111,13 @@ pub async fn submit_and_stream(
     (mut signals, view): (Signals, View),
     forwards: Forwards,
 ) -> Outcome {
-    if let Some(failure) = no_array(&spec) {
-        return Err(failure.advise("use ares submit with the same options, then ares logs -f last to follow all tasks"));
-    }
     one_output(&mut spec).iter().for_each(|slip| eprintln!("{slip}"));
-    let stays = spec.abroad.is_none();
-    spec.body.get_or_insert_default().input = stays && is_piped();
     tokio::select! {
         adjusted = adapt_to_level(client, &mut spec) => adjusted?,
         code = signals.next() => return Ok(ExitCode::from(code)),
     }
     let body = spec.body.clone().unwrap_or_default();
     let (has_input, directory_note) = (body.input, directory::describe(&body));
-    lint::check_command(&spec)?.iter().for_each(|slip| eprintln!("{slip}"));
-    unlimited(&spec).iter().for_each(|slip| eprintln!("{slip}"));
-    launched_twice(&spec).into_iter().chain(unused_gpus_hint(&spec)).for_each(|slip| eprintln!("{slip}"));
     let quiet = view.quiet;
     let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
@@ -131,14 +137,12 @@ pub async fn submit_and_stream(
     infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
     crate::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
     if !has_input && is_waiting() {
-        let why = match stays {
-            true => "the cluster's feature level is too low, see ares cluster level",
-            false => "it may run in another cluster",
-        };
-        eprintln!("Piped input is not forwarded to job {job_id}: {why}.");
+        eprintln!(
+            "Piped input is not forwarded to job {job_id}: the feature level is too low, see ares cluster level."
+        );
     }
     if !quiet {
-        lint::local_program_hint(&spec).iter().for_each(|hint| eprintln!("{hint}"));
+        lint::program::local_program_hint(&spec).iter().for_each(|hint| eprintln!("{hint}"));
     }
     let follower = Follower::new(client, global).answered();
     forwards.describe(job_id).filter(|_| !quiet).for_each(|line| eprintln!("{line}"));

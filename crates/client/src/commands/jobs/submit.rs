@@ -14,7 +14,8 @@ use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, user};
 use crate::exit::{Failure, IO_ERROR, Outcome, TIMED_OUT, sentence};
 use crate::global::Global;
-use crate::job::notices::{self, Accepted};
+use crate::job::checks;
+use crate::job::notices::Accepted;
 use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::job::{JobArgs, request_id, sweep};
 use crate::messages::accepted::{infeasible_warning, is_blocked, print_warning, status};
@@ -28,14 +29,13 @@ pub fn run(mut args: SubmitArgs, global: Global) -> Outcome {
     args.job.is_dry_run = args.dry_run;
     let user = user();
     let named = args.request_id.as_deref().map(request_id::parse).transpose()?;
-    let spec = args.job.cluster_spec(RETRIES)?;
+    let mut spec = args.job.cluster_spec(RETRIES)?;
+    checks::complete(&args.job, &mut spec)?;
     let client = client(&global)?;
     runtime()?.block_on(async {
         let request_id = proto::request_id().to_vec();
         let mut submission = Submission { client: &client, job: &args.job, request_id, is_named: false, user, spec };
-        notices::check(&submission.spec)?;
         submission.adjust(named.filter(|_| !args.dry_run)).await?;
-        notices::before_sending(&args.job, &submission.spec);
         if args.dry_run {
             let why = detailed(client.preview_job(submission.request())).await.map_err(explain_refusal)?;
             return Ok(preview(&why, global.output));

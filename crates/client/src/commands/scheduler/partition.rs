@@ -17,7 +17,7 @@ use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::output::humanize::{counted, limited};
 use crate::output::{self, Format, Row};
-use crate::values::duration_or_none_ms;
+use crate::values::{duration_or_none_ms, with_unit_ms};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -77,13 +77,20 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
+/// 0 stands for none.
+fn limit_ms(option: &str, text: Option<&str>) -> Result<u64, Failure> {
+    match text {
+        Some(text) if duration_or_none_ms(option, text)? > 0 => with_unit_ms(option, text),
+        _ => Ok(0),
+    }
+}
+
 pub(crate) fn request(args: &SetArgs) -> Result<v1::Partition, Failure> {
-    let limit = |option: &str, text: Option<&str>| text.map_or(Ok(0), |text| duration_or_none_ms(option, text));
     Ok(v1::Partition {
         name: args.partition.clone(),
         constraint: args.constraint.clone(),
-        default_limit_ms: limit("--default-limit", args.default_limit.as_deref())?,
-        max_limit_ms: limit("--max-limit", args.max_limit.as_deref())?,
+        default_limit_ms: limit_ms("--default-limit", args.default_limit.as_deref())?,
+        max_limit_ms: limit_ms("--max-limit", args.max_limit.as_deref())?,
         is_default: args.default,
         nodes: Vec::new(),
         tenants: args.tenants.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect(),

@@ -20,7 +20,7 @@ use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::output::humanize::counted;
 use crate::output::{self, Format, Row};
-use crate::values::{self, duration_ms, listed, share_ppm, size_mib};
+use crate::values::{self, listed, share_ppm, size_mib, with_unit_ms};
 
 /// The value of `--direct-members` that removes the list.
 const ALL_MEMBERS: &str = "*";
@@ -217,7 +217,7 @@ pub(crate) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Fa
     let limit_ms = |option: &str, text: Option<&str>| match text {
         None => Ok::<_, Failure>(None),
         Some("none" | "0") => Ok(Some(0)),
-        Some(text) => duration_ms(option, text).map(Some),
+        Some(text) => with_unit_ms(option, text).map(Some),
     };
     let default_limit_ms = limit_ms("--default-limit", set.default_limit.as_deref())?;
     let max_limit_ms = limit_ms("--max-limit", set.max_limit.as_deref())?;

@@ -9,7 +9,8 @@ use crate::connect::feature_level::needs_level;
 use crate::connect::follow::Follower;
 use crate::connect::user;
 use crate::exit::{FAILURE, Failure};
-use crate::job::notices::{self, Accepted};
+use crate::job::checks;
+use crate::job::notices::Accepted;
 use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::messages::accepted::print_warning;
 use crate::messages::pending_reason::plain;
@@ -26,12 +27,11 @@ pub(super) async fn run(follower: &Follower, args: DeployArgs, format: Format) -
         return Err(Failure::usage("a service needs --ready")
             .advise("name a path that responds once the server can take requests, such as --ready /health"));
     }
-    notices::check(&template)?;
+    checks::complete(&job, &mut template)?;
     super::check_level(client).await?;
     needs_level(client, &[(wait, "--wait", 5)]).await?;
     job.resolve_with_cluster(client, &mut template).await?;
     adapt_to_level(client, &mut template).await?;
-    notices::before_sending(&job, &template);
 
     let spec = Some(options.into_spec(name.to_string(), template.clone()));
     let request = v1::DeployServiceRequest { request_id: proto::request_id(), user: user(), spec, starts_now: wait };

@@ -1,0 +1,57 @@
+//! What `ares submit`, `run`, `dev` and `service deploy` do with a job before anything is sent.
+
+use proto::v1;
+
+use super::scripts::Scripts;
+use super::{JobArgs, environment, needed_variables};
+use crate::exit::Failure;
+use crate::lint;
+use crate::submit::command_line::Line;
+
+/// Adds the variables that the job reads, refuses it if it would not do what its user meant, and prints the notes.
+pub fn complete(job: &JobArgs, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+    let body = spec.body.get_or_insert_default();
+    let scripts = Scripts::read(body, job.local_directory(body));
+    if job.slurm.is_none() {
+        add_variables(job, spec, &scripts)?;
+    }
+    let submission = lint::Submission {
+        spec,
+        body: spec.body.as_ref().expect("inserted above"),
+        scripts: &scripts,
+        given_variables: &job.given_variables(),
+        typed: &typed_options(),
+        path: &std::env::var_os("PATH").unwrap_or_default(),
+    };
+    lint::check(&submission)?;
+    for note in lint::notes(&submission).into_iter().chain(job.unexported_note(submission.body)) {
+        eprintln!("{note}");
+    }
+    if spec.limit_ms == 0 && submission.body.warning.is_some() {
+        eprintln!("--signal is sent before the time limit, but this job names none. Set one with --time-limit.");
+    }
+    Ok(())
+}
+
+fn add_variables(job: &JobArgs, spec: &mut v1::JobSpec, scripts: &Scripts) -> Result<(), Failure> {
+    let body = spec.body.get_or_insert_default();
+    if job.has_default_rank_variables() {
+        needed_variables::add_single_rank(body, scripts);
+    }
+    if job.exports_nothing_unasked()? {
+        return Ok(());
+    }
+    if body.upload.is_some() && !job.has_image() {
+        environment::check_uses_active_environment(body, scripts)?;
+    }
+    needed_variables::add(spec, scripts, &environment::portable_variables())
+}
+
+/// This process's command line, up to the job's command or script.
+fn typed_options() -> Vec<String> {
+    let mut typed: Vec<String> = std::env::args().take_while(|word| word != "--").collect();
+    if let Some(line) = Line::read(&mut typed) {
+        typed.truncate(line.next);
+    }
+    typed
+}
