@@ -127,7 +127,7 @@ impl Api {
                     FIELD,
                     format!("job {id} is an array; name at most {MAX_TASK_INPUTS} of its tasks, such as {id}_{first}"),
                 );
-            } else if !body.cwd.is_empty() && body.cwd_inode == 0 {
+            } else if !body.cwd.is_empty() {
                 fields.refuse(FIELD, format!("job {id} runs in {:?}; read its files there", body.cwd));
             } else if state.removals_of(id, &job).next().is_some()
                 && let Ok((_, attempt)) = self.results(&state, id)

@@ -1,7 +1,6 @@
 //! `--input JOB:PATH`: results of other jobs.
 
 use std::collections::BTreeSet;
-use std::path::{Component, Path, PathBuf};
 
 use api_model::request::{Input, JobInput, job_inputs};
 use api_model::tasks;
@@ -9,7 +8,6 @@ use proto::{Client, v1};
 
 use crate::connect::calls::{known, read_mode};
 use crate::exit::Failure;
-use crate::output::visible;
 use crate::selectors::{JobSelector, Tasks, read_sweep};
 
 /// Each is a dependency, of which a job may have this many.
@@ -34,7 +32,7 @@ pub fn parse(text: &str) -> Result<JobInput, Failure> {
     split(text).map(|(job, path)| JobInput { job: job.ids().first, path: path.to_owned() })
 }
 
-/// Names each input by a job's ID, and replaces an array by its tasks. Prints the warnings about them.
+/// Names each input by a job's ID, and replaces an array by its tasks.
 pub async fn resolve_ids(client: &Client, given: &[Input<JobInput>], spec: &mut v1::JobSpec) -> Result<(), Failure> {
     let Some(body) = spec.body.as_mut().filter(|_| !given.is_empty()) else { return Ok(()) };
     let mut resolved = Vec::new();
@@ -43,15 +41,13 @@ pub async fn resolve_ids(client: &Client, given: &[Input<JobInput>], spec: &mut 
         let (job_id, indexes) = word.resolve_to_read(client).await?;
         let request = v1::GetJobRequest { job_id, read: read_mode(false) };
         let source = client.get_job(request).await.map_err(|error| known(error, job_id))?;
-        directory_warning(&source).iter().for_each(|warning| eprintln!("Warning: {warning}."));
         let inputs = match source.array {
             Some(_) => of_tasks(client, &source, indexes.as_deref().unwrap_or(tasks::ranges(&source)), path).await?,
             None => vec![v1::JobInput { job_id, path: path.to_owned(), task: None }],
         };
-        resolved.push((given.text(), inputs));
+        resolved.extend(inputs);
     }
-    overlap_warnings(&resolved).iter().for_each(|warning| eprintln!("{warning}"));
-    body.inputs = resolved.into_iter().flat_map(|(_, inputs)| inputs).collect();
+    body.inputs = resolved;
     Ok(())
 }
 
@@ -73,49 +69,6 @@ async fn of_tasks(
             .advise(format!("name the whole array, as {id}:{path}, or submit once the tasks have succeeded")));
     }
     Ok(inputs)
-}
-
-/// For a source that runs in the user's directory if its node has that. The cluster itself refuses one that always does.
-pub fn directory_warning(source: &v1::Job) -> Option<String> {
-    let body = source.spec.as_ref()?.body.as_ref().filter(|body| body.cwd_inode != 0)?;
-    Some(visible(&format!(
-        "job {} writes to {} on a node that has this directory, and then leaves no results to copy. In that case, omit \
-         --input and read its files there",
-        source.id, body.cwd
-    )))
-}
-
-/// Where the input goes in the job's directory.
-fn destination(input: &v1::JobInput) -> PathBuf {
-    let mut path: PathBuf = input.task.iter().map(|task| task.index.to_string()).collect();
-    path.extend(Path::new(&input.path).components().filter(|part| *part != Component::CurDir));
-    path
-}
-
-/// One warning for each `--input` whose files may replace those of an earlier one. `given`: their texts and inputs.
-fn overlap_warnings(given: &[(&str, Vec<v1::JobInput>)]) -> Vec<String> {
-    let places = |inputs: &[v1::JobInput]| inputs.iter().map(|it| (it.job_id, destination(it))).collect::<Vec<_>>();
-    let given: Vec<(&str, Vec<(u64, PathBuf)>)> = given.iter().map(|(text, inputs)| (*text, places(inputs))).collect();
-    // What a job leaves at the top of its directory is unlikely to be named like a task.
-    let is_within = |inner: &Path, outer: &Path| {
-        let is_in_task = inner.iter().next().is_some_and(|first| first.to_string_lossy().parse::<u32>().is_ok());
-        inner.starts_with(outer) && !(is_in_task && outer.as_os_str().is_empty())
-    };
-    let overlaps = |(job, path): &(u64, PathBuf), (other_job, other): &(u64, PathBuf)| {
-        job != other_job && (is_within(path, other) || is_within(other, path))
-    };
-    let mut warnings = Vec::new();
-    for (at, (later, places)) in given.iter().enumerate() {
-        let is_overwritten =
-            |others: &[(u64, PathBuf)]| places.iter().any(|one| others.iter().any(|it| overlaps(one, it)));
-        if let Some((earlier, _)) = given[..at].iter().find(|(_, others)| is_overwritten(others)) {
-            warnings.push(visible(&format!(
-                "Warning: --input {later} goes to the same place as --input {earlier}, and replaces its files of the same \
-                 name."
-            )));
-        }
-    }
-    warnings
 }
 
 /// For a repeated submission: `last` and names keep the meaning that they had for the first one, and so does a list of
@@ -145,25 +98,6 @@ pub fn restore_aliases(given: &[Input<JobInput>], first: &v1::JobSpec, spec: &mu
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn inputs_from_different_jobs_with_overlapping_paths_get_a_warning() {
-        let warns = |inputs: [(u64, Option<u32>, &str); 2]| {
-            let given = inputs.map(|(job_id, index, path)| {
-                let task = index.map(|index| v1::InputTask { index, ..Default::default() });
-                (path, vec![v1::JobInput { job_id, path: path.to_owned(), task }])
-            });
-            !overlap_warnings(&given).is_empty()
-        };
-        assert!(warns([(1, None, "model.pt"), (2, None, "./model.pt")]));
-        assert!(warns([(1, None, "out"), (2, None, "out/model.pt")]));
-        assert!(warns([(1, None, "model.pt"), (2, None, ".")]));
-        assert!(warns([(1, Some(0), "out"), (9, Some(0), "out")]), "two arrays");
-        assert!(!warns([(1, None, "out"), (1, None, "out/model.pt")]), "the same files");
-        assert!(!warns([(1, None, "out"), (2, None, "output")]));
-        assert!(!warns([(1, Some(0), "out"), (2, None, "out")]));
-        assert!(!warns([(1, Some(0), "out"), (2, None, ".")]));
-    }
 
     #[test]
     fn a_single_task_index_in_brackets_is_parsed_as_a_task_list() {

@@ -20,6 +20,9 @@ pub enum TreeError {
     /// The kernel reports this once and may drop the data, so a retry would succeed wrongly.
     #[error("it could not be written to the disk: {0}")]
     WritebackFailed(String),
+    /// Two trees have different contents at this path.
+    #[error("{0} exists with other contents")]
+    Conflict(String),
     /// A retry would fail too.
     #[error("{0}")]
     Refused(String),

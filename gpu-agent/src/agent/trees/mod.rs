@@ -238,7 +238,10 @@ impl Trees {
         strategy: Strategy,
     ) -> Result<(), TreeError> {
         let merge = Merge { from: tree.dir.clone(), into: into.to_owned(), strategy };
-        Ok(self.attempts().workers().run(owner, merge).await?)
+        match self.attempts().workers().run(owner, merge).await? {
+            Some(path) => Err(TreeError::Conflict(path)),
+            None => Ok(()),
+        }
     }
 
     /// Takes the paths that `ares rm` has removed out of an unpacked tree. Its index stays.

@@ -1,6 +1,6 @@
 //! Copies the results that `--input` names into a staged work directory.
 
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use proto::{Client, Error, v1};
@@ -39,13 +39,59 @@ fn missing(input: &v1::JobInput) -> TreeError {
     ))
 }
 
+fn label(input: &v1::JobInput) -> String {
+    match input.task {
+        Some(task) => format!("{}_{}:{}", task.array_job_id, task.index, input.path),
+        None => format!("{}:{}", input.job_id, input.path),
+    }
+}
+
+/// Where the input goes in the job's directory.
+fn destination(input: &v1::JobInput) -> PathBuf {
+    let mut path: PathBuf = input.task.iter().map(|task| task.index.to_string()).collect();
+    path.extend(Path::new(&input.path).components().filter(|part| *part != Component::CurDir));
+    path
+}
+
+/// For a path that is staged already, with other contents.
+fn conflict(path: &str, earlier: &[v1::JobInput], has_upload: bool) -> TreeError {
+    let mut sources = Vec::new();
+    let mut is_certain = false;
+    for input in earlier {
+        let place = destination(input);
+        if place.starts_with(path) || Path::new(path).starts_with(&place) {
+            is_certain |= place.starts_with(path);
+            sources.push(format!("the input {}", label(input)));
+        }
+    }
+    let mut advice = "name only paths that do not overlap, or rename the file in one of the jobs";
+    if has_upload && !is_certain {
+        sources.push("the upload".to_owned());
+        advice = "name only paths that do not overlap, or list the file in .aresignore";
+    }
+    let sources = if sources.is_empty() { "an earlier input".to_owned() } else { sources.join(" or ") };
+    TreeError::Failed(format!("its {path} differs from that of {sources}; {advice}"))
+}
+
 impl Inputs<'_> {
-    pub async fn stage(&self, input: &v1::JobInput, into: &Path, manifest: &Path) -> Result<(), Failure> {
-        self.install(input, into, manifest).await.map_err(|error| Failure {
+    /// Copies the input at this position, after the upload and the inputs before it.
+    pub async fn stage(
+        &self,
+        body: &v1::JobBody,
+        position: usize,
+        into: &Path,
+        manifest: &Path,
+    ) -> Result<(), Failure> {
+        let input = &body.inputs[position];
+        let installed = self.install(input, into, manifest).await.map_err(|error| match error {
+            TreeError::Conflict(path) => conflict(&path, &body.inputs[..position], body.upload.is_some()),
+            error => error,
+        });
+        installed.map_err(|error| Failure {
             // The job keeps its retries and moves on. A failed launch does not take the node out of service.
             node_fault: error == TreeError::DiskFull,
             is_permanent: matches!(error, TreeError::NotFound(_) | TreeError::Failed(_)),
-            why: format!("cannot copy the input {}:{}: {error}", input.job_id, input.path),
+            why: format!("cannot copy the input {}: {error}", label(input)),
         })
     }
 
@@ -59,7 +105,7 @@ impl Inputs<'_> {
         }
     }
 
-    /// A directory is the union of what the source's nodes have there. The lowest rank that wrote a file wins.
+    /// A directory is the union of what the source's nodes have there.
     pub async fn gather(&self, input: &v1::JobInput) -> Result<Temporary, TreeError> {
         let mut removed = Vec::new();
         let tree = self.pull_all(input, &mut removed).await?;
@@ -75,22 +121,52 @@ impl Inputs<'_> {
                 Pulled::Whole(tree) => return Ok(tree),
                 Pulled::Shard { tree, count } => (tree, count),
             };
+            let is_file = tree.as_ref().is_some_and(|tree| tree.is_file);
             pulled.extend(tree);
-            if shard + 1 >= count || pulled.last().is_some_and(|tree| tree.is_file) {
+            if is_file {
+                // Other nodes may have written that file too, but the job does not wait for one that is down.
+                for other in shard + 1..count {
+                    pulled.extend(self.pull_if_reachable(input, other).await?);
+                }
+            }
+            if is_file || shard + 1 >= count {
                 break;
             }
         }
         let merged = pulled.pop().ok_or_else(|| missing(input))?;
         while let Some(tree) = pulled.pop() {
-            self.trees.merge(self.owner, tree, merged.dir(), Strategy::Shards).await?;
+            self.merge_shard(input, tree, &merged).await?;
         }
         Ok(merged)
     }
 
+    async fn merge_shard(&self, input: &v1::JobInput, shard: Temporary, merged: &Temporary) -> Result<(), TreeError> {
+        match self.trees.merge(self.owner, shard, merged.dir(), Strategy::InputShards).await {
+            Err(TreeError::Conflict(path)) => Err(TreeError::Failed(format!(
+                "two nodes of job {0} wrote different files at {path}; name only other paths, or get one node's file \
+                 with ares fetch {0} --rank N and upload it",
+                input.job_id
+            ))),
+            result => result,
+        }
+    }
+
+    /// `None` if the shard's node lacks the path or cannot be read now.
+    async fn pull_if_reachable(&self, input: &v1::JobInput, shard: u32) -> Result<Option<Temporary>, TreeError> {
+        let Some(source) = self.locate(&self.request(input, shard)).await?.source else { return Ok(None) };
+        match self.trees.pull(self.owner, &source, None, self.purpose).await {
+            Err(TreeError::NotFound(_) | TreeError::Unreachable(_)) => Ok(None),
+            pulled => pulled.map(Some),
+        }
+    }
+
+    fn request(&self, input: &v1::JobInput, shard: u32) -> v1::LocateInputRequest {
+        v1::LocateInputRequest { job_id: self.job_id, node_id: self.node_id, input: Some(input.clone()), shard }
+    }
+
     /// Prefers the original, because nothing but its holder vouches for a stored copy.
     async fn pull(&self, input: &v1::JobInput, shard: u32, removed: &mut Vec<String>) -> Result<Pulled, TreeError> {
-        let request =
-            v1::LocateInputRequest { job_id: self.job_id, node_id: self.node_id, input: Some(input.clone()), shard };
+        let request = self.request(input, shard);
         let mut retries = 0;
         loop {
             let v1::LocateInputReply { source, shards: count, copies, persisted, removed_paths } =
@@ -147,7 +223,7 @@ impl Inputs<'_> {
             let expected = summary_of(shard);
             let pull = |source| self.trees.pull_persisted(self.owner, source, &expected, &[], &layout);
             match (try_sources(shard, pull, &|| ()).await, &merged) {
-                (Ok(tree), Some(merged)) => self.trees.merge(self.owner, tree, merged.dir(), Strategy::Shards).await?,
+                (Ok(tree), Some(merged)) => self.merge_shard(input, tree, merged).await?,
                 (Ok(tree), None) => merged = Some(tree),
                 (Err(TreeError::DiskFull), _) => return Err(TreeError::DiskFull),
                 (Err(_), _) => return Ok(None),

@@ -192,8 +192,8 @@ impl Uploads {
             .map_err(node_fault)?;
         let Self { client, trees, .. } = self;
         let inputs = Inputs { client, trees, owner: &owner, job_id: body.job_id, node_id, purpose: Purpose::Input };
-        for input in &body.inputs {
-            inputs.stage(input, &tree, manifest).await?;
+        for position in 0..body.inputs.len() {
+            inputs.stage(body, position, &tree, manifest).await?;
         }
         if restores {
             let restored = self.checkpoints.restore((token, body), &owner, &tree, manifest).await;

@@ -1,4 +1,5 @@
 //! Moves the content of a verified tree into another. Directories are merged; anything else is replaced, not followed.
+//! An input replaces only what is equal.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +10,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, renameat, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::restore;
+use super::{conflict, index, restore};
 use crate::sys::dir_tree;
 use crate::worker::manifest::Manifest;
 use crate::worker::work_dir::WorkDir;
@@ -24,8 +25,10 @@ pub struct Merge {
 
 #[derive(Serialize, Deserialize)]
 pub enum Strategy {
-    /// Both are shards of a checkpoint or an input. Only what the attempt wrote replaces an entry.
+    /// Both are shards of a checkpoint. Only what the attempt wrote replaces an entry.
     Shards,
+    /// The same for an input, unless both nodes wrote different contents at one path.
+    InputShards,
     /// From a whole input into the staged work directory that has this manifest. `ENOENT` if the input lacks `path`.
     /// `directory` names the subdirectory that takes the input, if any.
     Input { manifest: PathBuf, path: PathBuf, directory: Option<PathBuf> },
@@ -37,14 +40,15 @@ impl Operation for Merge {
     const NAME: &'static str = "merge";
     const CLASS: Class = Class::Launch;
     type Handles = (OwnedFd, OwnedFd, Option<File>);
-    type Output = ();
+    /// The path of a conflict, in which case nothing was moved.
+    type Output = Option<String>;
 
     fn open(&self) -> io::Result<Self::Handles> {
         let manifest = match &self.strategy {
             Strategy::Input { manifest: path, .. } | Strategy::Restore(path) => {
                 Some(File::options().read(true).append(true).open(path)?)
             }
-            Strategy::Shards => None,
+            Strategy::Shards | Strategy::InputShards => None,
         };
         Ok((dir_tree::open_dir(&self.from)?, dir_tree::open_dir(&self.into)?, manifest))
     }
@@ -55,7 +59,37 @@ impl Operation for Merge {
 }
 
 impl Merge {
-    pub(super) fn apply(&self, (from, into, manifest): <Self as Operation>::Handles) -> io::Result<()> {
+    pub(super) fn apply(&self, handles: <Self as Operation>::Handles) -> io::Result<Option<String>> {
+        match self.find_conflict(&handles.0, &handles.1)? {
+            Some(path) => Ok(Some(path.to_string_lossy().into_owned())),
+            None => self.move_entries(handles).map(|()| None),
+        }
+    }
+
+    fn find_conflict(&self, from: &OwnedFd, into: &OwnedFd) -> io::Result<Option<PathBuf>> {
+        match &self.strategy {
+            Strategy::Input { directory: None, .. } => {
+                conflict::find(from, into, Path::new(""), &|path| path != Path::new(index::FILE))
+            }
+            Strategy::Input { directory: Some(name), .. } => {
+                match dir_tree::open_entry(into, name, OFlags::DIRECTORY) {
+                    Ok(into) => conflict::find(from, &into, name, &|path| path != name.join(index::FILE)),
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+                    Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(Some(name.clone())),
+                    Err(error) => Err(error),
+                }
+            }
+            Strategy::InputShards => {
+                // Every node starts with the files of a restored checkpoint, which a node's newer version may replace.
+                let indexes = [restore::read_index(from)?, restore::read_index(into)?];
+                let both_wrote = |path: &Path| indexes.iter().all(|index| restore::has_written(index, path));
+                conflict::find(from, into, Path::new(""), &both_wrote)
+            }
+            Strategy::Shards | Strategy::Restore(_) => Ok(None),
+        }
+    }
+
+    fn move_entries(&self, (from, into, manifest): <Self as Operation>::Handles) -> io::Result<()> {
         let merge = |replaces: Replaces<'_>| merge(&from, &into, Path::new(""), replaces);
         match &self.strategy {
             Strategy::Input { path, directory, .. } => {
@@ -74,7 +108,7 @@ impl Merge {
                 }
                 restore::apply_index(&index, into, None, manifest.ok_or(io::ErrorKind::NotFound)?)
             }
-            Strategy::Shards => {
+            Strategy::Shards | Strategy::InputShards => {
                 restore::append_index(&from, &into)?;
                 let index = restore::take_index(&from)?;
                 merge(&|path| restore::has_written(&index, path))
@@ -92,11 +126,10 @@ impl Merge {
     }
 }
 
-/// Opens or creates a directory. Anything else of that name is replaced.
+/// Opens or creates a directory.
 fn subdirectory(parent: &OwnedFd, name: &Path) -> io::Result<OwnedFd> {
     match dir_tree::open_entry(parent, name, OFlags::DIRECTORY) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            dir_tree::remove_at(parent, name)?;
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
             mkdirat(parent, name, Mode::from_raw_mode(0o755))?;
             dir_tree::open_entry(parent, name, OFlags::DIRECTORY)
         }

@@ -1,6 +1,7 @@
 //! Copies directory trees, for [`crate::agent::trees`]. A tree travels as an uncompressed tar archive. The archive is
 //! deterministic, so a copy has the digest of its original. Stored digests depend on its exact bytes.
 
+mod conflict;
 mod file_time;
 mod index;
 mod merge;

@@ -33,6 +33,10 @@ pub(super) fn append_index(from: &OwnedFd, into: &OwnedFd) -> io::Result<()> {
     io::copy(&mut open_index(from, READ)?, &mut open_index(into, OFlags::WRONLY | OFlags::APPEND)?).map(drop)
 }
 
+pub(super) fn read_index(shard: &OwnedFd) -> io::Result<Index> {
+    index::read(open_index(shard, READ)?)
+}
+
 pub(super) fn take_index(shard: &OwnedFd) -> io::Result<Index> {
     let file = open_index(shard, READ)?;
     unlinkat(shard, index::FILE, AtFlags::empty())?;

@@ -44,7 +44,7 @@ fn save_version(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDi
     .map(|_| target)
 }
 
-fn merge(from: &TempDir, into: &TempDir, strategy: Strategy) -> io::Result<()> {
+fn merge(from: &TempDir, into: &TempDir, strategy: Strategy) -> io::Result<Option<String>> {
     let merge = Merge { from: from.path().into(), into: into.path().into(), strategy };
     merge.apply(merge.open()?)
 }
@@ -147,16 +147,15 @@ fn a_tree_that_would_fill_the_disk_is_refused() {
 }
 
 #[test]
-fn a_merge_combines_directories_and_replaces_everything_else() {
+fn a_restore_combines_directories_and_replaces_everything_else() {
     let [from, into, outside] = [(); 3].map(|()| tempdir().unwrap());
     let new = ["out/both", "out/new", "was-dir", "was-file/x", "was-link/x"];
     new.iter().for_each(|path| write(&from, path, "new"));
     ["out/both", "out/old", "was-dir/x", "was-file"].iter().for_each(|path| write(&into, path, "old"));
     symlink(outside.path(), into.path().join("was-link")).unwrap();
     write(&from, index::FILE, "");
-    fs::write(into.path().join(MANIFEST), "").unwrap();
-    let manifest = into.path().join(MANIFEST);
-    merge(&from, &into, Strategy::Input { manifest, path: "out".into(), directory: None }).unwrap();
+    write(&into, MANIFEST, "");
+    merge(&from, &into, Strategy::Restore(into.path().join(MANIFEST))).unwrap();
     let read = |path| fs::read_to_string(into.path().join(path)).unwrap();
     assert_eq!(new.map(read), ["new"; 5]);
     assert_eq!(read("out/old"), "old");
@@ -164,15 +163,42 @@ fn a_merge_combines_directories_and_replaces_everything_else() {
 }
 
 #[test]
-fn a_task_directory_replaces_a_symlink_of_the_same_name() {
+fn an_input_replaces_only_equal_entries() {
+    let long = "x".repeat(300_000);
+    let kinds = ["directory", "link a", "link b", "a", "b", &format!("{long}a"), &format!("{long}b")];
+    let create = |root: &TempDir, path: &str, kind: &str| {
+        write(root, format!("{path}-beside"), "equal");
+        match kind.strip_prefix("link ") {
+            Some(target) => symlink(target, root.path().join(path)).unwrap(),
+            None if kind == "directory" => fs::create_dir(root.path().join(path)).unwrap(),
+            None => write(root, path, kind),
+        }
+    };
+    for (directory, path) in [(None, "out/x"), (Some("7"), "7/out/x")] {
+        for (new, old) in kinds.iter().flat_map(|new| kinds.map(|old| (*new, old))) {
+            let [from, into] = [(); 2].map(|()| tempdir().unwrap());
+            create(&from, "out/x", new);
+            create(&into, path, old);
+            write(&from, index::FILE, "");
+            write(&into, MANIFEST, "");
+            let manifest = into.path().join(MANIFEST);
+            let strategy = Strategy::Input { manifest, path: "out".into(), directory: directory.map(Into::into) };
+            let expected = if new == old { None } else { Some(path) };
+            assert_eq!(merge(&from, &into, strategy).unwrap().as_deref(), expected, "{new:.9} over {old:.9}");
+        }
+    }
+}
+
+#[test]
+fn a_task_directory_does_not_follow_a_symlink_of_the_same_name() {
     let [from, into, outside] = [(); 3].map(|()| tempdir().unwrap());
     write(&from, "out/model", "new");
     write(&from, index::FILE, "");
     symlink(outside.path(), into.path().join("7")).unwrap();
     let manifest = into.path().join(MANIFEST);
     fs::write(&manifest, "").unwrap();
-    merge(&from, &into, Strategy::Input { manifest, path: "out".into(), directory: Some("7".into()) }).unwrap();
-    assert_eq!(fs::read_to_string(into.path().join("7/out/model")).unwrap(), "new");
+    let strategy = Strategy::Input { manifest, path: "out".into(), directory: Some("7".into()) };
+    assert_eq!(merge(&from, &into, strategy).unwrap().as_deref(), Some("7"));
     assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
 }
 

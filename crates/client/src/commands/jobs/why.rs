@@ -1,6 +1,5 @@
 //! `ares why`: why a job is pending or has failed, or what its ranks are doing.
 
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use api_model::view;
@@ -8,7 +7,6 @@ use proto::{Client, v1};
 use vocabulary::JobState;
 use web::diagnosis::sweep;
 
-use crate::agents::output_files::unwritable_files;
 use crate::agents::source::{connect_by_name, readable};
 use crate::array::label;
 use crate::commands::services::status::{blocking_instance, summary, way_back};
@@ -138,8 +136,6 @@ async fn explain_job(client: &Client, job_id: u64, stale: bool, format: Format) 
             failed_tasks::first_unstarted(client, &job).await.map(|message| row("Not run", &format!("{message}."))),
         );
         more.extend(view::stall_warning(&job, why.now_unix_ms).map(|warning| row("Warning", &warning)));
-        more.extend(unread_inputs(client, &job).await.iter().map(|message| row("Input", message)));
-        more.extend(unwritable_files(client, &job).await.iter().map(|message| row("Warning", message)));
         more.extend(ended(&job, has_error));
     }
     // For a task that has not started, the response is about its array.
@@ -179,20 +175,6 @@ pub(super) async fn diagnose(client: &Client, job: &v1::Job) -> Result<Option<vi
         return Ok(Some(sweep::diagnose(&job, &failed, fetch, &connect).await));
     }
     Ok(web::diagnosis::diagnose(&job, &connect).await)
-}
-
-/// For a job that could not start: the sources of its inputs that may have written to the user's directory instead.
-async fn unread_inputs(client: &Client, job: &v1::Job) -> Vec<String> {
-    let body = job.spec.as_ref().and_then(|spec| spec.body.as_ref());
-    let inputs = body.filter(|_| job.attempts.last().and_then(could_not_start).is_some()).map(|body| &body.inputs);
-    let source = |input: &v1::JobInput| input.task.map_or(input.job_id, |task| task.array_job_id);
-    let sources: BTreeSet<u64> = inputs.into_iter().flatten().map(source).collect();
-    let mut messages = Vec::new();
-    for job_id in sources {
-        let source = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await;
-        messages.extend(source.ok().as_ref().and_then(crate::job::inputs::directory_warning));
-    }
-    messages
 }
 
 /// How a job ended, and the command that prints its output. A diagnosis names its own, which may be for another rank.
