@@ -375,8 +375,8 @@ pub struct JobRequest {
     #[arg(hide_possible_values = true, hide_default_value = true, help_heading = FILES)]
     #[serde(skip)]
     pub open_mode: String,
-    /// Run the job in this container image, such as debian:12 or nvcr.io/nvidia/pytorch:24.07-py3. The current
-    /// directory is mounted and used as the working directory
+    /// Run the job in this container image, such as debian:12 or nvcr.io/nvidia/pytorch:24.07-py3. Its working
+    /// directory is mounted at the same path
     #[arg(long, default_value = "", hide_default_value = true, value_name = "IMAGE", help_heading = CONTAINER)]
     #[schemars(description = "Container image to run in")]
     pub image: String,
