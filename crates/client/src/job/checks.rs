@@ -41,8 +41,12 @@ fn add_variables(job: &JobArgs, spec: &mut v1::JobSpec, scripts: &Scripts) -> Re
     if job.exports_nothing_unasked()? {
         return Ok(());
     }
-    if body.upload.is_some() && !job.has_image() {
-        environment::check_uses_active_environment(body, scripts)?;
+    if !job.has_image() {
+        if body.upload.is_some() {
+            environment::check_uses_active_environment(body, scripts)?;
+        } else {
+            environment::keep_own_python(body, scripts);
+        }
     }
     needed_variables::add(spec, scripts, &environment::portable_variables())
 }

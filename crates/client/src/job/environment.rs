@@ -1,7 +1,8 @@
 //! What a job gets of the user's environment.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
 
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::script::first_line;
@@ -175,13 +176,10 @@ fn own_variables() -> BTreeMap<String, String> {
 /// An upload does not get the active Python environment unasked, since an editable install in it would import the
 /// original files. Refuses a job that would therefore run another Python than its user's shell does.
 pub(super) fn check_uses_active_environment(body: &proto::v1::Body, scripts: &Scripts) -> Result<(), Failure> {
-    /// With these, a job chooses or makes its own environment.
-    const MANAGERS: [&str; 7] = ["uv", "pixi", "poetry", "conda", "micromamba", "venv", "virtualenv"];
     let active = activated(&own_variables());
     let Some(root) = VIRTUAL_ENV_ROOTS.into_iter().find(|name| active.contains_key(*name)) else { return Ok(()) };
     let words = scripts.words(body);
-    let chooses_environment = words.iter().any(|word| MANAGERS.contains(&word.as_str()) || word.ends_with("/activate"));
-    if chooses_environment || body.env.contains_key(root) || body.env.contains_key("PATH") {
+    if chooses_environment(&words) || body.env.contains_key(root) || body.env.contains_key("PATH") {
         return Ok(());
     }
     let dirs = active.get(PATH_PREPEND).map_or("", String::as_str);
@@ -194,6 +192,48 @@ pub(super) fn check_uses_active_environment(body: &proto::v1::Body, scripts: &Sc
         "start the command with uv run, add --export {root} if the nodes see the environment, or add --export none to \
          use the nodes' own"
     )))
+}
+
+/// Where the user's shell finds the job's Python in a directory such as `/opt/conda/bin`, that counts as an activated
+/// environment. The node would otherwise run its own.
+pub(super) fn keep_own_python(body: &mut proto::v1::Body, scripts: &Scripts) {
+    let words = scripts.words(body);
+    if chooses_environment(&words) || body.env.contains_key(PATH_PREPEND) || body.env.contains_key("PATH") {
+        return;
+    }
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    for word in words {
+        if let Some(program) = find_in_path(&word, &path)
+            && let Some(dir) = program.parent()
+            && !is_on_path_of_job(dir, &body.env)
+            && is_python_program(dir, &word)
+        {
+            body.env.insert(PATH_PREPEND.to_owned(), dir.display().to_string());
+            return;
+        }
+    }
+}
+
+/// The program as the user's own shell finds it.
+pub fn find_in_path(program: &str, path: &OsStr) -> Option<PathBuf> {
+    if program.contains('/') {
+        return None;
+    }
+    std::env::split_paths(path).map(|dir| dir.join(program)).find(|path| path.is_absolute() && path.is_file())
+}
+
+/// Whether a job with these variables looks for programs in this directory of the user's PATH.
+pub fn is_on_path_of_job(dir: &Path, env: &HashMap<String, String>) -> bool {
+    const USUAL: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+    let home = std::env::home_dir().unwrap_or_default();
+    let sent = ["PATH", PATH_PREPEND, PATH_IN_HOME].into_iter().filter_map(|name| env.get(name));
+    sent.flat_map(|list| list.split(':')).chain(USUAL).any(|entry| home.join(entry) == dir)
+}
+
+/// Whether a job with these words chooses or makes its own Python environment.
+fn chooses_environment(words: &[String]) -> bool {
+    const MANAGERS: [&str; 8] = ["uv", "pixi", "poetry", "conda", "micromamba", "module", "venv", "virtualenv"];
+    words.iter().any(|word| MANAGERS.contains(&word.as_str()) || word.ends_with("/activate"))
 }
 
 /// Whether `dir` has a program of this name that is Python or is written in it.

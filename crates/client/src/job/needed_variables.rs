@@ -8,7 +8,7 @@ use proto::v1;
 use super::scripts::{Script, Scripts};
 use super::{environment, python_path};
 use crate::exit::Failure;
-use crate::input::variable_reads;
+use crate::input::{shell_script, variable_reads};
 use crate::lint::script_startup::is_login_shell;
 
 /// Variables such as `DISPLAY`, which are meaningless on another host.
@@ -100,7 +100,7 @@ fn is_secret(name: &str, value: &str) -> bool {
 /// Whether the job's own command, a file that it sources or a profile may give the variable a value.
 fn may_set_itself(body: &v1::Body, scripts: &Scripts, name: &str) -> bool {
     let assignment = format!("{name}=");
-    if body.argv.iter().any(|word| word.starts_with(&assignment)) {
+    if shell_script::plain(&body.argv).any(|word| word.starts_with(&assignment)) {
         return true;
     }
     scripts.shells().any(|shell| {

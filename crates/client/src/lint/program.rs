@@ -1,7 +1,6 @@
 //! Refuses a command that cannot start, or that would exit at once without doing anything.
 
-use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use job_runtime::script::is_shell_builtin;
 use proto::v1;
@@ -9,6 +8,7 @@ use proto::v1;
 use super::{Submission, refuse, script_startup};
 use crate::exit::Failure;
 use crate::input::shell_script;
+use crate::job::environment::{find_in_path, is_on_path_of_job};
 use crate::job::scripts::{attached_script, is_interpreter};
 use crate::output::humanize::quoted;
 use crate::submit::command_line::Line;
@@ -163,17 +163,6 @@ fn may_bring(input: &str, file: &str) -> bool {
     input == "." || file.contains(input)
 }
 
-/// The program as the user's own shell finds it.
-pub(super) fn find_in_path(program: &str, path: &OsStr) -> Option<PathBuf> {
-    if program.contains('/') {
-        return None;
-    }
-    std::env::split_paths(path).map(|dir| dir.join(program)).find(|path| path.is_absolute() && path.is_file())
-}
-
-/// Directories of programs that every node has.
-const USUAL: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-
 /// The hint about a program in a nonstandard local directory, which nodes may lack.
 pub fn local_program_hint(spec: &v1::JobSpec) -> Option<String> {
     let body = spec.body.as_ref()?;
@@ -183,14 +172,7 @@ pub fn local_program_hint(spec: &v1::JobSpec) -> Option<String> {
         return None;
     }
     let found = find_in_path(program, &std::env::var_os("PATH")?)?;
-    let dir = found.parent()?;
-    let comes_along = ["PATH", "ARES_PATH_PREPEND"].iter().filter_map(|name| body.env.get(*name));
-    let is_sent = |relative: &str| std::env::home_dir().is_some_and(|home| home.join(relative) == dir);
-    let is_in_home = body.env.get(proto::PATH_IN_HOME).is_some_and(|dirs| dirs.split(':').any(is_sent));
-    let is_known = is_in_home
-        || USUAL.iter().any(|usual| dir == Path::new(usual))
-        || comes_along.flat_map(std::env::split_paths).any(|path| path == dir);
-    if is_known {
+    if is_on_path_of_job(found.parent()?, &body.env) {
         return None;
     }
     Some(format!(

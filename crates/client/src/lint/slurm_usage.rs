@@ -2,10 +2,10 @@
 
 use job_runtime::own_binary;
 
-use super::program::find_in_path;
 use super::{Submission, refuse};
 use crate::exit::Failure;
 use crate::input::{shell_script, variable_reads};
+use crate::job::environment::find_in_path;
 
 const INDEX: &str = "SLURM_ARRAY_TASK_ID";
 /// Slurm's variables, and the variables of Ares that replace them.
