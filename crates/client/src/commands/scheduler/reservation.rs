@@ -16,7 +16,7 @@ use crate::exit::{self, Failure, Outcome};
 use crate::global::Global;
 use crate::output::humanize::counted;
 use crate::output::{self, Format, Row, time};
-use crate::values::{change_ms, duration_ms, node_names, pairs, unix_ms};
+use crate::values::{change_ms, node_names, pairs, unix_ms, with_unit_ms};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -193,7 +193,7 @@ fn create(options: Create, global: &Global) -> Outcome {
         );
     };
     let start_unix_ms = start_ms(&options.start)?;
-    let duration_ms = duration_ms("--duration", &options.duration)?;
+    let duration_ms = with_unit_ms("--duration", &options.duration)?;
     if start_unix_ms > 0
         && start_unix_ms.saturating_add_unsigned(duration_ms) <= jiff::Timestamp::now().as_millisecond()
     {
@@ -248,9 +248,9 @@ fn set(options: Set, global: &Global) -> Outcome {
         ..unchanged.clone()
     };
     if let Some(text) = &options.duration {
-        match change_ms(text, |amount| duration_ms("--duration", amount))? {
+        match change_ms(text, |amount| with_unit_ms("--duration", amount))? {
             Some(change_ms) => request.duration_change_ms = change_ms,
-            None => request.duration_ms = Some(duration_ms("--duration", text)?),
+            None => request.duration_ms = Some(with_unit_ms("--duration", text)?),
         }
     }
     if request == unchanged {
