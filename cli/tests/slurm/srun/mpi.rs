@@ -18,7 +18,7 @@ fn mpi_ranks_on_several_nodes_share_one_communicator() {
     let site = Site::new();
     fs::write(site.here.join("allreduce.c"), include_str!("allreduce.c")).expect("a file");
     site.run(&["srun", "--mpi=cray", "true"]).code(1).says(&["none, pmi2 or pmix"]);
-    let output = batch(&site, "ARES_PMIX_LIBRARY=/absent srun --mpi=pmix echo ran");
+    let output = batch(&site, "ARES_PMIX_LIBRARY=/absent srun --mpi=pmix sh -c 'echo ${OMPI_MCA_pml:+ran}'");
     assert_eq!(["ran\n", "running without PMIx"].map(|text| output.matches(text).count()), [4, 1], "{output}");
     pmi2_exchange(&site);
     if compile(&site, "mpich") {

@@ -41,11 +41,17 @@ enum Event {
     TaskStarted(Hello, UnixStream),
 }
 
+/// Without PMIx, Open MPI 5 would run each task as a program of its own, and succeed. A transport that does not exist
+/// makes it fail, and other programs do not read the variable.
+const STOP_OPEN_MPI: (&str, &str) = ("OMPI_MCA_pml", "install-openpmix-for-srun");
+
 struct Daemon {
     uplink: Arc<Uplink>,
     container: Option<Container>,
     pmi: Option<Arc<pmi::Server>>,
     pmix: Option<&'static pmix::Server>,
+    /// Several tasks were to get PMIx, which this node lacks.
+    lacks_pmix: bool,
 }
 
 pub fn run() -> io::Result<()> {
@@ -61,9 +67,10 @@ pub fn run() -> io::Result<()> {
     let pmix = (mpi == Some(Mpi::Pmix)).then(|| pmix::Server::start(&world, node, dir.path(), ids, uplink.clone()));
     let failure = pmix.as_ref().and_then(|started| started.as_ref().err());
     let warning =
-        failure.map(|error| format!("running without PMIx, which Open MPI needs; install OpenPMIx ({error})"));
+        failure.map(|error| format!("running without PMIx, so Open MPI will fail; install OpenPMIx ({error})"));
     let pmi = mpi.map(|_| Arc::new(pmi::Server::new(world.clone(), node, uplink.clone())));
-    let daemon = Daemon { uplink, container, pmi, pmix: pmix.and_then(Result::ok) };
+    let lacks_pmix = warning.is_some() && world.nodes.iter().map(|node| node.ranks.len()).sum::<usize>() > 1;
+    let daemon = Daemon { uplink, container, pmi, lacks_pmix, pmix: pmix.and_then(Result::ok) };
 
     // The directory's own path may be too long for a socket address.
     let (handle, proc) = (File::open(dir.path())?, proc_dir()?.display().to_string());
@@ -131,6 +138,9 @@ impl Daemon {
     fn admit(&self, rank: u32, socket: UnixStream) -> io::Result<()> {
         let mut env = self.pmix.map(|pmix| pmix.variables(rank)).transpose()?.unwrap_or_default();
         env.extend(self.pmi.iter().flat_map(|pmi| pmi.variables(rank)));
+        if self.lacks_pmix {
+            env.extend([(STOP_OPEN_MPI.0.into(), STOP_OPEN_MPI.1.into())]);
+        }
         let container = self.container.as_ref().map(|container| container.entry.clone());
         frames::write(&socket, &Settings { env, has_pmi: self.pmi.is_some(), container }, &[])?;
         if let Some(pmi) = self.pmi.clone() {
