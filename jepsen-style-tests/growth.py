@@ -123,14 +123,14 @@ def depth(cluster: Measured, levels: int) -> Figures:
 
 
 def gang(cluster: Measured, ranks: int) -> Figures:
-    """Ranks with Slurm's variables, eight on each simulated node, which starts no process: their start and stop."""
+    """Ranks, eight on each simulated node, which starts no process: their start and stop."""
     figures: Figures = {}
     nodes = ranks // RANKS_PER_NODE
     cluster.spawn("fleet", FLEET, f"--agents={nodes}")
     until("all nodes have joined", lambda: len(cluster.nodes()) == nodes)
     shape = [f"--nodes={nodes}", f"--ranks-per-node={RANKS_PER_NODE}", f"--gpus-per-node={RANKS_PER_NODE}"]
     with cluster.measure(figures, "start"):
-        job = cluster.submit("sleep 1d", "--compat=slurm", *shape)
+        job = cluster.submit("sleep 1d", *shape)
         cluster.until("the gang runs", lambda: "RUNNING" in cluster.ares("get", f"/state/{job}"))
     with cluster.measure(figures, "stop"):
         cluster.ares("cancel", job)
@@ -141,9 +141,10 @@ def gang(cluster: Measured, ranks: int) -> Figures:
 def step(cluster: Measured, tasks: int) -> Figures:
     """Real tasks of one srun step, with an output file each: srun's own time. A node runs at most 1,000 at once."""
     cluster.add_agents("n0")
-    cluster.ares("slurm-links", str(cluster.dir / "bin"))
-    srun = f"{cluster.dir}/bin/srun --ntasks={tasks} --output=out.%t true"
-    job = cluster.submit(f"TIMEFORMAT='%U %S'; {{ time {srun}; }} 2>{cluster.dir}/time", "--compat=slurm")
+    script = cluster.dir / "step.sh"
+    srun = f"srun --ntasks={tasks} --output=out.%t true"
+    script.write_text(f"#!/bin/bash -e\n#SBATCH -D {cluster.dir}\nTIMEFORMAT='%U %S'; {{ time {srun}; }} 2>time\n")
+    job = cluster.ares("submit", "--no-project", "--retries=0", str(script))
     cluster.ares("wait", job)
     return {"srun": sum(map(float, (cluster.dir / "time").read_text().split()))}
 

@@ -30,7 +30,6 @@ class TwoNodes(Cluster):
     def start(self) -> None:
         self.add_replicas("replica")
         self.add_agents("n1", "n2")
-        self.ares("slurm-links", self.dir)
 
 
 def await_diagnosis(cluster: Cluster, job: str, hangs: bool) -> Any:
@@ -63,11 +62,12 @@ def trial(seed: int, faults: tuple[str, ...], cluster: Cluster, verbose: bool) -
     uses_srun = rng.random() < 0.5 and not (workers and nodes > 1)
     if uses_srun:
         task = f"RANK=$SLURM_PROCID WORLD_SIZE=$SLURM_NTASKS exec {shlex.join(command)}"
-        command = [f"{cluster.dir}/srun", "--overlap", f"--ntasks={nodes * ranks}", "sh", "-c", task]
-        options += ["--once", "--compat=slurm", f"--cores={ranks}"]
+        srun = shlex.join(["srun", "--overlap", f"--ntasks={nodes * ranks}", "sh", "-c", task])
+        script = cluster.dir / f"job-{seed}.sh"
+        script.write_text(f"#!/bin/sh\n#SBATCH --mincpus={ranks} --chdir={cluster.dir}\nexec {srun}\n")
+        job = cluster.ares("submit", *options, *([] if to_file else ["--stdout="]), str(script))
     else:
-        options.append(f"--ranks-per-node={ranks}")
-    job = cluster.ares("submit", *options, "--", *command)
+        job = cluster.ares("submit", *options, f"--ranks-per-node={ranks}", "--", *command)
 
     diagnosis = await_diagnosis(cluster, job, fault in HANGS)
     expected = (culprit // workers, culprit) if workers else (culprit, None)

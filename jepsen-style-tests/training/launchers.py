@@ -13,6 +13,7 @@ SYSTEM_DIRS = [Path("/", name) for name in ("usr", "bin", "lib", "lib64")]
 
 # The loop lets the test start a second step during an outage.
 BATCH_SCRIPT = """#!/bin/bash
+#SBATCH --requeue
 while sleep 1; do
   [[ -e start-step ]] || continue
   rm start-step
@@ -196,4 +197,5 @@ class Workload:
             return [*options, f"--ranks-per-node={tasks}", "--", *shlex.split(command)]
         script = directory / "batch.sh"
         script.write_text(f"{BATCH_SCRIPT}export SLURM_NTASKS={tasks * nodes}\n{command}\n")
-        return [*options, "--once", "--compat=slurm", str(script)]
+        # The output stays in the log, where the checks read it.
+        return [*options, "--stdout=", str(script)]

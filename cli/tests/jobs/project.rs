@@ -19,7 +19,7 @@ fn project_file_defaults_apply_to_jobs_submitted_from_the_project() {
     resubmit_takes_options(&cluster, &root);
     defaults_apply_below_the_project(&cluster, &root);
     uploads_last_until_replaced(&cluster, &root);
-    unsafe_project_files_are_ignored(&cluster, &root);
+    unsafe_project_files_are_refused(&cluster, &root);
 }
 
 fn write(dir: &Path, name: &str, text: &str) {
@@ -89,7 +89,8 @@ fn defaults_apply_below_the_project(cluster: &Cluster, root: &Path) {
     overridden.shows(&["2,hf_secret,other,flag,own\n"]);
     run("run --export none").shows(&["1,,,dotenv,project\n"]);
     run("run --no-project").shows(&["0,,,,\n"]);
-    run("submit --dry-run -N 2").says(&["the job gets no GPUs"]);
+    in_dir(cluster, &src, &words("submit --dry-run -N 2"), &[]).refused(2, &["--gpus-per-node"]);
+    run("submit --dry-run -N 2 --gpus-per-node 0");
 
     let id = run("submit --hold").out.trim_end().to_owned();
     for line in [format!("show {id}"), format!("show {id} -o json"), format!("get /jobs/{id}"), "audit".to_owned()] {
@@ -125,7 +126,7 @@ fn uploads_last_until_replaced(cluster: &Cluster, root: &Path) {
     }
 }
 
-fn unsafe_project_files_are_ignored(cluster: &Cluster, root: &Path) {
+fn unsafe_project_files_are_refused(cluster: &Cluster, root: &Path) {
     let path = root.join("ares.toml");
     let preview = |mode| {
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("a mode");
@@ -133,9 +134,10 @@ fn unsafe_project_files_are_ignored(cluster: &Cluster, root: &Path) {
     };
     write(root, "ares.toml", "gpu = 1\n");
     preview(0o644).code(2).says(&["ares.toml, line 1, column 1: unknown key"]);
-    preview(0o666).ok().says(&["Ignoring "]);
+    preview(0o666).refused(2, &["--no-project"]);
+    in_dir(cluster, root, &words("submit --dry-run --no-project -- true"), &[]).ok();
     if std::os::unix::fs::chown(&path, Some(12_345), None).is_err() {
         return skipped("another user's ares.toml: needs root");
     }
-    preview(0o644).ok().says(&["must be owned by you"]);
+    preview(0o644).refused(2, &["--no-project"]);
 }

@@ -14,7 +14,6 @@ fn scripts_and_job_files_set_job_options_and_output_paths() {
     let here = here.canonicalize().expect("it is there");
     scripts(&cluster, &here);
     scripts_from_elsewhere(&cluster, &here);
-    lines_that_can_not_be_had(&cluster, &here);
     job_files(&cluster, &here);
     sweeps(&cluster, &here);
     outputs(&cluster, &here);
@@ -24,11 +23,6 @@ fn scripts_and_job_files_set_job_options_and_output_paths() {
 }
 
 fn written_for_slurm(cluster: &Cluster, here: &Path) {
-    write(here, "folds.sh", "#!/bin/sh\n#SBATCH --array=0-1\necho $SLURM_ARRAY_TASK_ID\n");
-    in_dir(cluster, here, &["submit", "folds.sh"], &[]).refused(2, &["would be empty in each task", "--compat slurm"]);
-    let folds = submitted(cluster, here, &["--compat", "slurm", "folds.sh"]);
-    cluster.ares(&["wait", &folds]).ok();
-
     write(here, "steps.sh", "#!/bin/sh\nsrun echo stepped\n");
     let links = here.join("links").display().to_string();
     cluster.ares(&["slurm-links", &links]).ok();
@@ -58,7 +52,7 @@ fn submitted(cluster: &Cluster, here: &Path, args: &[&str]) -> String {
 }
 
 fn scripts(cluster: &Cluster, here: &Path) {
-    let script = "#!/bin/sh\n#SBATCH --gres=gpu:2 --time=10 -J slurms # don't\n#ARES --env WHAT=lines\n\
+    let script = "#!/bin/sh\n#ARES --gpus 2 -t 10m -J slurms # don't\n#ARES --env WHAT=lines\n\
                   echo \"$ARES_JOB_NAME $WHAT $1\"; pwd\n";
     write(here, "job.sh", script);
     let job = submitted(cluster, here, &["job.sh", "a b"]);
@@ -93,22 +87,6 @@ fn scripts_from_elsewhere(cluster: &Cluster, here: &Path) {
     let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     fs::write(here.join("dos.sh"), bytes).expect("a file");
     assert_eq!(in_dir(cluster, here, &["run", "dos.sh"], &[]).ok().out, "from windows\n");
-}
-
-fn lines_that_can_not_be_had(cluster: &Cluster, here: &Path) {
-    write(here, "slurm.sh", "#!/bin/sh\n#SBATCH -c 2 --partition=gpu\n#SBATCH --exclusive\ntrue\n");
-    let refused = in_dir(cluster, here, &["submit", "slurm.sh"], &[]).code(2);
-    refused.says(&[
-        "ares: slurm.sh, line 2, column 14: --partition: only sbatch supports partitions; ",
-        "; --exclusive: ",
-        "To submit anyway, add --leave-out partition,exclusive.\n",
-        "  2 | #SBATCH -c 2 --partition=gpu\n    |              ^^^^^^^^^^^^^^^\n",
-        "  3 | #SBATCH --exclusive\n    |         ^^^^^^^^^^^\n",
-    ]);
-    let job = submitted(cluster, here, &["--leave-out", "partition,exclusive", "slurm.sh"]);
-    assert_eq!(cluster.json(&["show", &job])["cores_per_rank"], 2);
-    let useless = in_dir(cluster, here, &["submit", "--leave-out", "partition", "--", "true"], &[]);
-    useless.refused(2, &["--leave-out applies only to the #SBATCH lines of a script", "ares submit job.sh"]);
 }
 
 fn job_files(cluster: &Cluster, here: &Path) {

@@ -5,6 +5,7 @@ mod everyday_options;
 mod field_values;
 mod json;
 mod migration;
+mod under_ares;
 
 use std::fs;
 use std::os::unix::process::CommandExt;

@@ -73,12 +73,13 @@ fn the_error_file_is_read_unless_it_is_a_link(cluster: &Cluster) {
 
 fn srun_tasks_have_their_own_output_and_exit(cluster: &Cluster) {
     let dir = cluster.path("steps").display().to_string();
-    cluster.ares(&["slurm-links", &dir]).ok();
+    std::fs::create_dir(&dir).expect("a directory");
     let task = "echo task $SLURM_PROCID; until [ -e go ]; do sleep 0.1; done
         [ $SLURM_PROCID = 3 ] && echo MemoryError || echo Connection closed by peer; exit 1";
-    let script = format!("cd '{dir}'; ./srun false; ./srun -n4 --overlap -o out.%t sh -c '{task}'");
-    let job =
-        cluster.submit(&["--nodes", "2", "--cores", "2", "--once", "--compat", "slurm", "--retries", "0"], &script);
+    let script = format!("{dir}/job.sh");
+    let text = format!("#!/bin/sh\n#SBATCH -N2 -c2\nsrun false; srun -n4 --overlap -o out.%t sh -c '{task}'");
+    std::fs::write(&script, text).expect("the directory exists");
+    let job = cluster.ares(&["submit", "--chdir", &dir, "--retries", "0", &script]).ok().out.trim_end().to_owned();
     cluster.until("all tasks have printed", |cluster| {
         let tasks = &cluster.json(&["why", &job])["diagnosis"]["tasks"];
         (0..4).all(|task| tasks[task]["last_line"] == format!("task {task}"))

@@ -43,7 +43,6 @@ pub struct View {
 pub fn run(mut args: RunArgs, global: Global) -> Outcome {
     args.job.has_terminal = args.pty;
     let mut spec = args.job.cluster_spec(0)?;
-    spec.shape.get_or_insert_default().whole_nodes = args.srun_exclusive;
     if args.pty {
         terminal::demand()?;
         let body = spec.body.get_or_insert_default();

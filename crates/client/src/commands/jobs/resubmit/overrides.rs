@@ -156,10 +156,8 @@ impl Overrides {
         }
         let v1::Attached { script, items, json_items, known_as, once, slurm, .. } =
             old_body.attached.unwrap_or_default();
-        // A batch script that gets more nodes still runs once.
-        let has_grown = old.shape.as_ref().is_some_and(|shape| shape.nodes == 1) && self.has("nodes");
         let attached = v1::Attached {
-            once: once || slurm && has_grown,
+            once,
             slurm,
             script: if self.command.is_empty() { script } else { String::new() },
             known_as: if self.has("name") { String::new() } else { known_as },
@@ -169,7 +167,7 @@ impl Overrides {
         };
         spec.shape.get_or_insert_default().whole_nodes = old.shape.as_ref().is_some_and(|shape| shape.whole_nodes);
         // A batch script for one node could not use GPUs on others.
-        if (once || slurm) && self.has("gpus") && old.shape.is_some_and(|shape| shape.nodes == 1) {
+        if once && self.has("gpus") && old.shape.is_some_and(|shape| shape.nodes == 1) {
             spec.shape.get_or_insert_default().nodes = 1;
         }
         body.attached = (attached != v1::Attached::default()).then_some(attached);
