@@ -64,10 +64,6 @@ RULES = [
     Rule(r"\+ares: warning: --tmp is ignored", "Ares does not schedule disk space", "--tmp="),
     Rule(r".(salloc|srun): (Pending job|job ID (queued|has been allocated))", "depends on how soon the job starts"),
     Rule(r"-salloc: Job allocation ID has been revoked", "after a normal exit, Slurm prints it only sometimes"),
-    Rule(
-        r"-slurmstepd: error: (Bind request|Not enough gpus)|\+srun: warning: task \d+ is bound to none",
-        "srun gives this warning, since it assigns the GPUs",
-    ),
     Rule(r"-srun: Force Terminated", "repeats the tasks' own messages"),
     Rule(r"-srun: cluster configuration lacks support for cpu binding", "a property of the test's slurm.conf"),
     Rule(r"-srun: Warning: can't (run|honor)", "a step may be smaller than its job", r"^(?!.*srun -N2 -n1)"),

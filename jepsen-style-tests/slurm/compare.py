@@ -17,6 +17,8 @@ from allowed import is_allowed
 from cases import BEHAVIOURS, CONFLICTING_COUNTS, DIFFERENCES, ENVIRONMENTS, generate
 
 HERE = Path(__file__).resolve().parent
+# Slurm then gives the task the first GPU. Ares refuses the step: see the row "`--gpu-bind`".
+UNBOUND_TASK = re.compile("Bind request|Not enough gpus")
 
 
 class Result(NamedTuple):
@@ -104,6 +106,8 @@ def check(recorded: dict[str, Result]) -> bool:
         if not found or (was_refused and actual.output[0] != "exit 0" and command not in documented):
             counts["same"] += 1
         elif actual.output != expected.output and (command in documented or CONFLICTING_COUNTS.search(command)):
+            counts["documented"] += 1
+        elif actual.output[0] != "exit 0" and any(map(UNBOUND_TASK.search, expected.messages)):
             counts["documented"] += 1
         elif was_refused:
             counts["refused only by Slurm"] += 1

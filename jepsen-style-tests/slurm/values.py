@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records how Slurm reads each documented form of a value, or checks the commands in PATH against a recording."""
+"""Records how Slurm reads values, directives and repeated options, or checks the commands in PATH against that."""
 
 import argparse
 import json
@@ -11,14 +11,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from value_forms import DIFFERENCES, FUNCTIONS, generate
+import syntax_forms
+import value_forms
 
 HERE = Path(__file__).resolve().parent
 REFUSED = "refused"
 
 
 def shell(script: str, env: dict[str, str]) -> str:
-    command = ["bash", "-c", f"{FUNCTIONS}\n{script}"]
+    command = ["bash", "-c", f"{value_forms.FUNCTIONS}\n{syntax_forms.FUNCTIONS}\n{script}"]
     done = subprocess.run(command, env=env, input="", capture_output=True, text=True, timeout=120, check=False)
     return " ".join(done.stdout.split()) if done.returncode == 0 else REFUSED
 
@@ -35,7 +36,8 @@ def run_all(cases: list[str]) -> dict[str, str]:
 
 def check(recorded: dict[str, str]) -> bool:
     manual = (HERE / "../../docs/reference/slurm.md").read_text()
-    documented = dict(case for row, cases in DIFFERENCES.items() if f"| {row} |" in manual for case in cases)
+    differences = value_forms.DIFFERENCES | syntax_forms.DIFFERENCES
+    documented = dict(case for row, cases in differences.items() if f"| {row} |" in manual for case in cases)
     counts = dict.fromkeys(["same", "documented", "refused only by Slurm", "different"], 0)
     for case, actual in run_all(list(recorded)).items():
         if actual == recorded[case]:
@@ -55,16 +57,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("action", choices=["record", "check"])
     parser.add_argument("file", type=Path, nargs="?", default=HERE / "recorded_values.json")
-    parser.add_argument("--every", type=int, default=1, metavar="N", help="check: only every Nth case")
+    parser.add_argument("--every", type=int, default=1, metavar="N", help="check: only every Nth form of a value")
     args = parser.parse_args()
     file = args.file.resolve()
     with tempfile.TemporaryDirectory() as directory:
         os.chdir(directory)
         if args.action == "record":
-            file.write_text(json.dumps(run_all(generate()), indent=0) + "\n")
+            file.write_text(json.dumps(run_all(value_forms.generate() + syntax_forms.generate()), indent=0) + "\n")
         else:
-            recorded = list(json.loads(file.read_text()).items())
-            sys.exit(not check(dict(recorded[:: args.every])))
+            recorded = json.loads(file.read_text())
+            chosen = value_forms.generate()[:: args.every] + syntax_forms.generate()
+            sys.exit(not check({case: recorded[case] for case in chosen}))
 
 
 if __name__ == "__main__":
