@@ -110,7 +110,7 @@ Variables set in a job:
   ARES_RESTORE_FROM     latest checkpoint that an earlier attempt, or the job being resubmitted,
                         recorded with `ares checkpoint done`
   SLURM_JOB_ID and other Slurm variables
-                        set with --compat slurm, and in jobs from sbatch, srun and salloc
+                        set for #SBATCH scripts, and in jobs from sbatch, srun and salloc
   ARES_SERVER, ARES_CLUSTER, ARES_CA
                         the agent's connection settings, unless the job sets its own
   USER, LOGNAME, HOME   name and home directory of the account that runs the job
