@@ -1,4 +1,7 @@
-//! Warns about what works in the directory but will not in its archive. What `.aresignore` excludes is intended.
+//! Finds what works in the directory but will not in its archive. What `.aresignore` excludes is intended.
+//!
+//! A submission is refused if its command shows that the job needs something that it will lack. What is only a guess
+//! from the directory's contents is a warning.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,8 +10,9 @@ use std::path::{Path, PathBuf};
 use proto::v1;
 
 use super::listing::{Kind, Listing, MAX_NAMES_SHOWN, is_data_link, is_dotenv, names};
-use super::named_files::{advice_if_missing, inputs, script};
+use super::named_files::{advice_if_missing, inputs, is_supplied, script};
 use super::paths;
+use crate::exit::Failure;
 use crate::job::environment::is_activated;
 
 /// Tools, and the files that they look for in the working directory and above.
@@ -19,6 +23,7 @@ const PROJECT_FILES: [(&str, &[&str]); 4] = [
     ("pixi", &["pixi.toml", "pyproject.toml", "pixi.lock"]),
 ];
 const GIT_QUERIES: [&str; 6] = ["rev-parse", "describe", "log", "status", "diff", "Repo"];
+const DOTENV_READERS: [&str; 3] = ["dotenv", "load_dotenv", "dotenv_values"];
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
 struct Job<'a> {
@@ -32,13 +37,45 @@ struct Job<'a> {
     words: Vec<String>,
 }
 
-/// `start`: the job's working directory within the archive.
-pub fn warnings(listing: &Listing, start: &Path, body: &v1::Body) -> Vec<String> {
+/// Returns the warnings. `start`: the job's working directory within the archive.
+pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<Vec<String>, Failure> {
     let job = Job::new(listing, start, body);
+    check_needs(&job)?;
+    Ok(warnings(&job))
+}
+
+fn check_needs(job: &Job<'_>) -> Result<(), Failure> {
+    let reads_dotenv = job.words.iter().any(|word| DOTENV_READERS.contains(&word.as_str()));
+    let needs = [
+        (
+            "the command needs what the upload leaves out:",
+            job.omitted_needs(),
+            "list each in .aresignore: as !PATH to send it, or as PATH if the job does not read it",
+        ),
+        (
+            "the command's package manager reads files outside the upload:",
+            job.outside(job.project_files()),
+            "give --upload a directory that contains them, or copy them into it",
+        ),
+        (
+            "the command loads variables with dotenv, and the upload leaves out",
+            if reads_dotenv { job.omitted_dotenv() } else { Vec::new() },
+            "pass its variables with --env-file, or list it in .aresignore if the job does not need them",
+        ),
+    ];
+    for (what, paths, advice) in needs {
+        if !paths.is_empty() {
+            return Err(Failure::usage(format!("{what} {}", names(&paths, MAX_NAMES_SHOWN))).advise(advice));
+        }
+    }
+    Ok(())
+}
+
+fn warnings(job: &Job<'_>) -> Vec<String> {
     let findings = [
         (
             "Git cannot list the tracked files of",
-            listing.unreadable_repositories.clone(),
+            job.listing.unreadable_repositories.clone(),
             "Those that an ignore rule matches are left out",
         ),
         (
@@ -63,7 +100,7 @@ pub fn warnings(listing: &Listing, start: &Path, body: &v1::Body) -> Vec<String>
         ),
         (
             "The command depends on files outside the upload:",
-            job.outside_inputs(),
+            job.outside(job.possible_inputs()),
             "Give --upload a directory that contains them",
         ),
         (
@@ -107,7 +144,7 @@ impl<'a> Job<'a> {
         Self { listing, start, body, here, inputs, words }
     }
 
-    /// The files that the command's package manager reads, and the paths above them that they name.
+    /// The files that the command's package manager reads.
     fn project_files(&self) -> Vec<PathBuf> {
         let is_called = |tool: &str| {
             self.words.windows(2).any(|pair| pair[0] == tool && ["run", "sync", "install"].contains(&&*pair[1]))
@@ -120,28 +157,58 @@ impl<'a> Job<'a> {
                 Some(*dir) == project || self.listing.repository.as_ref().is_some_and(|top| dir.starts_with(top))
             };
             for (dir, name) in files.iter().filter_map(|name| Some((nearest(name).filter(is_in_scope)?, name))) {
-                let text = read_script(&dir.join(name));
-                let named = text.split(['"', '\'']).filter(|value| Path::new(value).starts_with(".."));
-                found.extend(named.chain([*name]).map(|path| paths::relative(dir, &self.here).join(path)));
+                found.push(paths::relative(dir, &self.here).join(name));
             }
         }
         found
     }
 
-    /// The canonical paths of what the job reads by a relative path, and will not find.
-    fn missing(&self) -> impl Iterator<Item = PathBuf> {
+    /// The words of the command and the entries of PYTHONPATH.
+    fn named_paths(&self) -> impl Iterator<Item = &str> {
         let imports = self.body.env.get("PYTHONPATH").into_iter().flat_map(|value| value.split(':'));
-        let named =
-            self.inputs.iter().map(String::as_str).chain(imports).map(PathBuf::from).chain(self.project_files());
-        named.filter_map(|path| {
-            let real = self.here.join(&path).canonicalize().ok()?;
-            advice_if_missing(self.listing, &self.start.join(path)).map(|_| real)
-        })
+        self.inputs.iter().map(String::as_str).chain(imports)
+    }
+
+    /// With the paths above the project files that these name.
+    fn possible_inputs(&self) -> Vec<PathBuf> {
+        let mut found: Vec<PathBuf> = self.named_paths().map(PathBuf::from).collect();
+        for file in self.project_files() {
+            let text = read_script(&self.here.join(&file));
+            let named = text.split(['"', '\'']).filter(|value| Path::new(value).starts_with(".."));
+            found.extend(named.map(|path| file.with_file_name(path)));
+        }
+        found
+    }
+
+    /// The canonical paths of those that exist here, and that the job will not find.
+    fn missing(&self, paths: Vec<PathBuf>) -> Vec<PathBuf> {
+        let is_missing = |path: &&PathBuf| {
+            let in_archive = self.start.join(path);
+            advice_if_missing(self.listing, &in_archive).is_some() && !is_supplied(self.start, self.body, path)
+        };
+        // Only a path that exists is free of loops of links.
+        let existing = paths.iter().filter(|path| self.here.join(path).exists());
+        existing.filter(is_missing).filter_map(|path| self.here.join(path).canonicalize().ok()).collect()
+    }
+
+    /// A word without a slash may be no path, as in `--report_to wandb`.
+    fn omitted_needs(&self) -> Vec<PathBuf> {
+        let mut needed = self.project_files();
+        needed.extend(self.named_paths().filter(|word| word.contains('/')).map(PathBuf::from));
+        let missing = self.missing(needed);
+        if missing.is_empty() {
+            return Vec::new();
+        }
+        let is_needed = |path: &&PathBuf| {
+            let real = self.listing.root.join(path).canonicalize();
+            real.is_ok_and(|real| missing.iter().any(|input| input.starts_with(&real)))
+        };
+        self.listing.omitted.iter().filter(is_needed).cloned().collect()
     }
 
     /// Tracked files, parts of uploaded Python packages, and what the command reads.
     fn omitted_inputs(&self) -> Vec<PathBuf> {
-        let missing: Vec<PathBuf> = self.missing().collect();
+        let missing = self.missing(self.possible_inputs());
         let is_needed = |path: &&PathBuf| {
             let local = self.listing.root.join(path);
             let is_module =
@@ -180,12 +247,13 @@ impl<'a> Job<'a> {
         working.filter(|path| advice_if_missing(self.listing, path).is_some()).cloned().collect()
     }
 
-    fn outside_inputs(&self) -> Vec<PathBuf> {
+    /// Those of the paths that lie outside the upload.
+    fn outside(&self, paths: Vec<PathBuf>) -> Vec<PathBuf> {
         let root = &self.listing.root;
         let links = self.omitted_data_links();
         let linked: Vec<PathBuf> = links.iter().filter_map(|link| root.join(link).canonicalize().ok()).collect();
         let is_outside = |path: &PathBuf| !path.starts_with(root) && !linked.iter().any(|dir| path.starts_with(dir));
-        let outside = self.missing().filter(is_outside);
+        let outside = self.missing(paths).into_iter().filter(is_outside);
         sorted(outside.map(|path| paths::relative(&path, &self.here)))
     }
 
@@ -194,7 +262,7 @@ impl<'a> Job<'a> {
         let is_local = |path: &Path| {
             path.is_absolute() && path.canonicalize().is_ok_and(|real| real.starts_with(&self.listing.root))
         };
-        let variables = self.body.env.iter().chain(&self.body.container_env);
+        let variables = self.body.env.iter();
         let variables =
             variables.filter(|(name, value)| !is_activated(name) && value.split(':').map(Path::new).any(is_local));
         let arguments = self.inputs.iter().filter(|word| is_local(Path::new(word)));

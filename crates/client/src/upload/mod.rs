@@ -92,7 +92,7 @@ async fn prepare(
     }
     search_paths::relocate(&listing, &start, &mut body.env);
     search_paths::relocate(&listing, &start, &mut body.container_env);
-    differences::warnings(&listing, &start, body).iter().for_each(|warning| eprintln!("{warning}"));
+    differences::check(&listing, &start, body)?.iter().for_each(|warning| eprintln!("{warning}"));
     let directory = start.to_str().ok_or_else(|| Failure::usage(format!("the name of {start:?} is not UTF-8")))?;
     Ok((listing, directory.to_owned()))
 }

@@ -20,6 +20,9 @@ pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Fai
         return Err(Failure::usage(format!("the command refers to {file:?}, which is not in the upload of {here:?}")));
     }
     for word in inputs(body).into_iter().filter(|word| here.join(word).is_file()) {
+        if is_supplied(start, body, Path::new(&word)) {
+            continue;
+        }
         if Path::new(&word).is_absolute() {
             if listing.locate(Path::new(&word)).is_some() {
                 let what = format!("the command refers to {word:?} instead of its copy in the upload");
@@ -40,6 +43,21 @@ pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Fai
         }
     }
     Ok(())
+}
+
+/// Whether the job gets this path from an input, or keeps its own files there. A local copy is then an earlier result.
+pub fn is_supplied(start: &Path, body: &v1::Body, path: &Path) -> bool {
+    if path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
+        return false;
+    }
+    let in_archive = Path::new(".").join(start).join(path);
+    let is_input = |input: &v1::JobInput| {
+        let target = Path::new(".").join(&input.path);
+        input.path != "." && (in_archive.starts_with(&target) || target.starts_with(&in_archive))
+    };
+    let is_persistent = !matches!(body.persist.as_str(), "" | ".")
+        && in_archive.starts_with(Path::new(".").join(start).join(&body.persist));
+    is_persistent || body.inputs.iter().any(is_input)
 }
 
 /// The attached script; empty = none.
