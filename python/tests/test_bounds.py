@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ares import _env_file, _options, _project
+from ares import _env_file, _environment, _options, _project
 from ares._listing import Listing
 
 
@@ -15,8 +15,8 @@ def test_wildcards_do_not_backtrack(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     (tmp_path / ".aresignore").write_text("*a" * 30 + "b\n" + "**/a/" * 25 + "b")
     assert len(Listing(tmp_path).sizes) == 52
     monkeypatch.setenv("A" * 100, "1")
-    assert _project._exported(["*A" * 30 + "B"]) == {}
-    assert _project._exported(["*A" * 30]) == {"A" * 100: "1"}
+    assert _environment.exported(["*A" * 30 + "B"]) == {}
+    assert _environment.exported(["*A" * 30]) == {"A" * 100: "1"}
     with pytest.raises(ValueError, match="time_limit"):
         _options.duration_ms("1s  " * 50 + "x")
 

@@ -307,3 +307,24 @@ def test_a_lent_task_cannot_change_the_job_with_its_array_id(site: Site, monkeyp
             call()
     assert job.show()["state"] == "PENDING"
     assert at_home.cancel()
+
+
+def test_fetch_never_replaces_a_file_by_another_unasked(cluster: Cluster, tmp_path: Path) -> None:
+    job = cluster.submit(["sh", "-c", "mkdir a b c; echo 1 | tee a/x >b/x; echo 2 >c/x"])
+    job.wait(SOON)
+    assert job.fetch("a/x", tmp_path) == job.fetch("b/x", tmp_path)
+    with pytest.raises(FileExistsError):
+        job.fetch("c/x", tmp_path)
+    assert [it.read_text() for it in tmp_path.iterdir()] == ["1\n"]
+    assert job.fetch("c/x", tmp_path / "x").read_text() == "2\n"
+
+
+def test_a_sweeps_tasks_get_their_items_or_it_is_refused(cluster: Cluster, tmp_path: Path) -> None:
+    items = [{"amp": False}, {"amp": True}]
+    (tmp_path / "deaf.sh").write_text('# "$@"\necho')
+    for command in (["sh", "deaf.sh"], ["sh", "-c", "echo"], ["sh", "-c", 'echo "$@"'], ["echo", "{}"]):
+        with pytest.raises(ValueError, match="task"):
+            cluster.submit(command, directory=tmp_path, items=items)
+    sweep = cluster.submit(["sh", "-c", 'echo "$@"', "sh"], items=items)
+    sweep.wait(SOON)
+    assert list(sweep.task(0).logs()) == ["--amp=false\n"]

@@ -32,6 +32,7 @@ from ares import (
     RemoteTraceback,
     TaskError,
     TooLarge,
+    _code,
     _keys,
 )
 from ares._transport import Messages, Request
@@ -151,6 +152,16 @@ def test_a_machine_needs_no_package(cluster: Cluster, tmp_path: Path) -> None:
         pool.submit(int).result(SOON)
     with pytest.raises(RuntimeError, match="after shutdown"):
         pool.submit(int)
+
+
+def test_a_task_never_runs_with_another_python_unasked(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ValueError, match="python="):
+        Executor(cluster, env={"VIRTUAL_ENV": "/elsewhere"})
+    # The node has the directory of the program's interpreter, and finds another one of its name in PATH.
+    for name, value in {"executable": "/usr/sbin/python3", "prefix": "/elsewhere", "base_prefix": "/elsewhere"}.items():
+        monkeypatch.setattr(sys, name, value)
+    with Executor(cluster) as pool, pytest.raises(JobFailed):
+        pool.submit(int).result(SOON)
 
 
 def test_a_machine_may_have_an_old_cloudpickle(cluster: Cluster, tmp_path: Path) -> None:
@@ -307,9 +318,9 @@ def test_calls_that_differ_have_other_digests() -> None:
         plain = ["1", b"1", 1, 1.0, {1}, [1], {"1": {"a", "b"}}, functools.partial(pow, 2), functools.partial(pow, 3)]
         return [*plain, scaled(2), scaled(3), again, lambda: 1, lambda: 2, os.path.join, os, Path("1")]
 
-    digests = [_keys.digest(it) for it in calls()]
+    digests = [_code.identity(it) for it in calls()]
     assert len(set(digests)) == len(digests)
-    assert digests == [_keys.digest(it) for it in calls()]
+    assert digests == [_code.identity(it) for it in calls()]
 
 
 def test_a_failed_repetition_leaves_the_earlier_tasks(cluster: Cluster) -> None:

@@ -7,11 +7,13 @@ import json
 import os
 import random
 import re
+import venv
 from pathlib import Path
 
 import pytest
+from clusters import SOON
 
-from ares import Cluster, Executor, _env_file, _job_file, _options, _project
+from ares import Cluster, Executor, _env_file, _environment, _job_file, _options, _project
 
 
 @pytest.fixture
@@ -50,13 +52,98 @@ def test_a_gpu_share_and_a_count_override_each_other(file: Path) -> None:
     assert _options.fields(_project.find().apply({"gpus": 2})) == {"gpus": 2}
 
 
-def test_a_bad_file_is_rejected_and_an_unsafe_one_ignored(file: Path) -> None:
+def test_a_bad_or_unsafe_file_is_rejected(file: Path) -> None:
     file.write_text("gpu = 1")
     with pytest.raises(ValueError, match=r"ares\.toml: gpu: unknown key"):
         _project.find()
+    file.write_text("")
     file.chmod(0o666)
-    with pytest.warns(UserWarning, match="world-writable"):
-        assert _project.find() == _project.Project()
+    with pytest.raises(ValueError, match="project=False"):
+        _project.find()
+
+
+@pytest.mark.parametrize("value", ["90", '"90"', "1.5", '"1:30"'])
+def test_a_time_limit_needs_a_unit(file: Path, value: str) -> None:
+    file.write_text(f"time-limit = {value}")
+    with pytest.raises(ValueError, match="unit"):
+        _project.find()
+    with pytest.raises(ValueError, match="unit"):
+        _options.fields({"time_limit": value.strip('"')})
+
+
+def test_nodes_never_take_away_the_projects_gpus_silently(file: Path) -> None:
+    file.write_text("gpus = 2")
+    with pytest.raises(ValueError, match="gpus_per_node"):
+        _project.find().apply({"nodes": 2})
+    assert _project.find().apply({"nodes": 2, "gpus_per_node": 0}) == {"nodes": 2, "gpus_per_node": 0}
+
+
+@pytest.mark.parametrize(
+    ("text", "env", "is_activated"),
+    [
+        ("", {}, True),
+        ("", {"VIRTUAL_ENV": ""}, False),
+        ('export = ["none"]', {}, False),
+        ('upload = true\nexport = ["VIRTUAL_ENV"]', {}, True),
+    ],
+)
+def test_a_command_gets_the_activated_environment(
+    cluster: Cluster, file: Path, monkeypatch: pytest.MonkeyPatch, text: str, env: dict[str, str], is_activated: bool
+) -> None:
+    root = file.with_name("env")
+    venv.create(root, symlinks=True)
+    monkeypatch.setenv("VIRTUAL_ENV", str(root))
+    monkeypatch.setenv("PATH", f"{root}/bin:{os.environ['PATH']}")
+    file.write_text(text)
+    job = cluster.submit(["python3", "-c", "import sys; print(sys.prefix)"], env=env)
+    assert job.wait(SOON)["state"] == "SUCCEEDED"
+    assert (list(job.logs()) == [f"{root}\n"]) == is_activated
+
+
+def test_an_upload_never_swaps_the_activated_python_silently(
+    cluster: Cluster, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root = file.with_name("env")
+    venv.create(root, symlinks=True)
+    monkeypatch.setenv("VIRTUAL_ENV", str(root))
+    monkeypatch.setenv("PATH", f"{root}/bin:{os.environ['PATH']}")
+    Path("job.sh").write_text("if true; then python3 -V; fi")
+    for command in (["python3", "-V"], ["sh", "job.sh"]):
+        with pytest.raises(ValueError, match="VIRTUAL_ENV"):
+            cluster.preview(command, upload=".")
+        cluster.preview(command, upload=".", env={"VIRTUAL_ENV": ""})
+    for command in (["uv", "run", "python3"], ["true"]):
+        cluster.preview(command, upload=".")
+
+
+def test_a_job_gets_the_variables_that_it_reads_and_no_secret_unasked(
+    cluster: Cluster, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("LR", "STEPS", "UNREAD", "SET", "HF_TOKEN"):
+        monkeypatch.setenv(name, "mine")
+    Path("job.sh").write_text("SET=own; echo ${LR:-1} $SET $RANK ${WORLD_SIZE:-none}; printenv UNREAD; python3 a.py")
+    Path("a.py").write_text("import os; print(os.environ.get('STEPS', 1))")
+    job = cluster.submit(["sh", "job.sh"], directory=".")
+    assert "".join(job.logs(follow=True)).split() == ["mine", "own", "0", "none", "mine"]
+    with pytest.raises(ValueError, match="HF_TOKEN"):
+        cluster.submit(["sh", "-c", "echo $HF_TOKEN"])
+
+    def helper() -> object:
+        os.environ["HF_TOKEN"] = "own"
+        return os.getenv("STEPS")
+
+    with Executor(cluster) as pool:
+        future = pool.submit(lambda: (os.environ.get("LR", "1"), helper(), "UNREAD" in set(os.environ)))
+        assert future.result(SOON) == ("mine", "mine", False)
+        with pytest.raises(ValueError, match="HF_TOKEN"):
+            pool.submit(lambda: os.environ["HF_TOKEN"])
+
+
+def test_the_users_own_programs_keep_their_place_in_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/h/ann")
+    monkeypatch.setenv("VIRTUAL_ENV", "/h/ann/p/.venv")
+    monkeypatch.setenv("PATH", "/h/ann/p/.venv/bin:/h/ann/.local/bin:/usr/bin:/h/anna/bin:/h/ann:/h/ann/bin")
+    assert _environment.home_directories() == {"ARES_PATH_IN_HOME": ".local/bin:/usr/bin:bin"}
 
 
 def test_each_key_is_supported_or_documented_as_unsupported() -> None:

@@ -27,7 +27,7 @@ def test_jobs_and_tasks_run_in_a_snapshot(cluster: Cluster, tmp_path: Path, monk
     (tmp_path / ".env").touch()
     (tmp_path / ".env.kept").touch()
     assert {it.name for it in Listing(tmp_path, [tmp_path / "weights"]).sizes}.isdisjoint({".env", "weights"})
-    command = ["sh", "-c", "test -s weights && test -e .env.kept && ! test -e secret", "--out", "secret"]
+    command = ["sh", "-c", "test -s weights && test -e .env.kept && ! test -e secre[t]", "--out", "secret"]
     job = cluster.submit(command, upload=tmp_path, key="snapshot")
     (tmp_path / "weights").touch()
     assert cluster.submit(command, upload=tmp_path, key="snapshot").id == job.id
@@ -39,10 +39,25 @@ def test_jobs_and_tasks_run_in_a_snapshot(cluster: Cluster, tmp_path: Path, monk
     with Executor(cluster, upload=tmp_path) as pool:
         small = pool.submit(size, b"1")
         (tmp_path / "uploaded.py").unlink()
-        monkeypatch.setattr("ares._upload.CHECK_INTERVAL_S", 0)
         with pytest.warns(UserWarning, match="uploaded.py"):
             large = pool.submit(size, random.randbytes(320_000))
         assert (small.result(SOON), large.result(SOON)) == (1_500_001, 1_820_000)
+
+
+def test_a_call_gets_a_changed_file_that_it_names_or_has_reloaded(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "reloaded.py").write_text("def read(name): return 'old ' + open(name).read()")
+    (tmp_path / "trial.yaml").write_text("1")
+    module = importlib.import_module("reloaded")
+    with Executor(cluster, upload=tmp_path) as pool:
+        futures = [pool.submit(module.read, "trial.yaml")]
+        (tmp_path / "trial.yaml").write_text("22")
+        futures.append(pool.submit(module.read, "trial.yaml"))
+        (tmp_path / "reloaded.py").write_text("def read(name): return 'newer ' + open(name).read()")
+        futures.append(pool.submit(importlib.reload(module).read, "trial.yaml"))
+    assert [future.result() for future in futures] == ["old 1", "old 22", "newer 22"]
 
 
 def test_an_archive_must_match_its_digest_and_belong_to_the_user(cluster: Cluster) -> None:

@@ -26,9 +26,12 @@ class Fixture:
     # A shell script that creates the project. The project is uploaded, and the job starts in `start`.
     setup: str
     command: str = "true"
-    # A shell script that prints the job's expected output. Without it, the submission must mention `message`.
+    # A shell script that prints the job's expected output. Without it, the submission must be refused with
+    # a message that mentions `refusal`, or accepted with one that mentions `warning`.
     expected: str = ""
-    message: str = ""
+    refusal: str = ""
+    warning: str = ""
+    persist: str = ""
     start: str = "."
     # $PWD stands for the project, also in the command.
     env: dict[str, str] = field(default_factory=dict)
@@ -57,16 +60,16 @@ FIXTURES = {
     ),
     "braces": Fixture("put a.key a.pem a.py; echo '*.{key,pem}' >.aresignore", LIST, "echo a.py"),
     "UTF-16": Fixture(r"put a b c; printf 'a\r\nb\r\n' | iconv -t UTF-16 >.aresignore", LIST, "echo c"),
-    "UTF-16 appended": Fixture("{ echo a; echo b | iconv -t UTF-16LE; } >.aresignore", message="line 2"),
-    "malformed pattern": Fixture(r"printf 'a\ndata\\\n' >.aresignore", message="line 2"),
+    "UTF-16 appended": Fixture("{ echo a; echo b | iconv -t UTF-16LE; } >.aresignore", refusal="line 2"),
+    "malformed pattern": Fixture(r"printf 'a\ndata\\\n' >.aresignore", refusal="line 2"),
     "commit": Fixture("commit", "printenv ARES_GIT_COMMIT", "git rev-parse HEAD"),
     "version": Fixture(
         "echo '[tool.setuptools_scm]' >pyproject.toml; put .git_archival.txt; commit; git tag v1.2; commit",
         "tail -1 .git_archival.txt",
         "echo describe-name: v1.2-1-g$(git rev-parse HEAD)",
     ),
-    "git query": Fixture("echo 'git rev-parse HEAD' >job.sh; commit", "sh job.sh", message="ARES_GIT_COMMIT"),
-    "broken repository": Fixture("mkdir .git", message="tracked files"),
+    "git query": Fixture("echo 'git rev-parse HEAD' >job.sh; commit", "sh job.sh", warning="ARES_GIT_COMMIT"),
+    "broken repository": Fixture("mkdir .git", warning="tracked files"),
     "search paths": Fixture(
         "mkdir bin src examples; echo 'print(1)' >src/model.py; echo 'cd /; python3 -m model' >bin/go; chmod +x bin/go",
         "go",
@@ -74,29 +77,47 @@ FIXTURES = {
         start="examples",
         env={"PYTHONPATH": "$PWD/src", "PATH": "$PWD/bin:/usr/bin:/bin"},
     ),
-    "other variable": Fixture("put conf/a", env={"CONFIG": "$PWD/conf"}, message="CONFIG"),
-    "unexported path": Fixture("put src/a.py", shell_env={"PYTHONPATH": "$PWD/src"}, message="PYTHONPATH"),
-    "absolute file": Fixture("put a.yaml", "cat $PWD/a.yaml", message="a.yaml"),
-    "absolute directory": Fixture("put configs/a", "ls $PWD/configs", message="configs"),
+    "other variable": Fixture("put conf/a", env={"CONFIG": "$PWD/conf"}, warning="CONFIG"),
+    "unexported path": Fixture("put src/a.py", shell_env={"PYTHONPATH": "$PWD/src"}, warning="PYTHONPATH"),
+    "path of Python": Fixture(
+        "mkdir src; echo 'print(1)' >src/m.py",
+        "/usr/bin/python3 -c 'import m'",
+        "echo 1",
+        shell_env={"PYTHONPATH": "$PWD/src"},
+    ),
+    "absolute file": Fixture("put a.yaml", "cat $PWD/a.yaml", refusal="a.yaml"),
+    "absolute directory": Fixture("put configs/a", "ls $PWD/configs", warning="configs"),
     "links": Fixture(
         "put d/f; ln -s $PWD/d/f d/a; ln -s ../project/d b; ln -s d/a c; ln -s loop loop; ln -s /dev/null null",
         "cat d/a b/f c null",
         "cat d/a b/f c null",
     ),
-    "link to outside": Fixture("put ../a; ln -s ../a vendored", message="vendored"),
-    "link to ignored": Fixture("put runs/a; echo runs >.gitignore; ln -s runs/a latest", message="latest"),
+    "link to outside": Fixture("put ../a; ln -s ../a vendored", warning="vendored"),
+    "link to ignored": Fixture("put runs/a; echo runs >.gitignore; ln -s runs/a latest", warning="latest"),
     "file times": Fixture(f"{RULES}; touch -d 2020-01-01 z; touch -d 2020-01-02 m; touch a", "make", "echo z"),
-    "built extension": Fixture("put pkg/__init__.py pkg/_C.so; echo '*.so' >.gitignore", message="pkg/_C.so"),
-    "ignored directory": Fixture("put shards/a; echo shards >.gitignore", "true --data shards", message="shards"),
+    "built extension": Fixture("put pkg/__init__.py pkg/_C.so; echo '*.so' >.gitignore", warning="pkg/_C.so"),
+    "ignored directory": Fixture("put shards/a; echo shards >.gitignore", "true --data shards", warning="shards"),
+    "ignored directory by path": Fixture("put data/a/b; echo data >.gitignore", "true data/a", refusal="data"),
+    "ignored directory in a script": Fixture(
+        "put data/a; echo data >.gitignore", "sh -c 'true\nls ./data'", refusal="data"
+    ),
+    "ignored link by path": Fixture(
+        "mkdir ../s; ln -s $PWD/../s data; echo data >.gitignore", "ls data/", refusal="data"
+    ),
+    "ignored search path": Fixture("put lib/a.py; echo lib >.gitignore", env={"PYTHONPATH": "./lib"}, refusal="lib"),
+    "unneeded directory": Fixture("put d/a/b; echo d >.aresignore", "echo d/a", "echo d/a"),
+    "earlier result": Fixture("put out/a; echo out >.gitignore", "echo out/a out/", "echo out/a out/", persist="out"),
+    "created directory": Fixture("put d/a/b; echo d >.gitignore", "sh -c 'mkdir -p d/a'", "true"),
+    "loaded dotenv": Fixture("put .env; echo 'load_dotenv()' >a.py", "python3 a.py", refusal="env-file"),
     "intended exclusion": Fixture("put wandb/a .env; echo 'wandb\n.env' >.aresignore", "echo wandb", "echo wandb"),
-    "ignored module": Fixture("put a/b.py; echo b.py >.gitignore", "python3 -m a.b", message="a/b.py"),
-    "ignored file in a script": Fixture("put a.csv; echo a.csv >.gitignore", "sh -c 'wc <a.csv'", message="a.csv"),
-    "missing script": Fixture("put train.py", "python3 trian.py", message="trian.py"),
-    "project above": Fixture("put ../pyproject.toml a.py", "uv run a.py", message="../pyproject.toml"),
-    "ignored lock": Fixture("put pyproject.toml uv.lock; echo uv.lock >.gitignore", "uv sync", message="uv.lock"),
-    "path dependency": Fixture("put ../lib/a; echo \"path = '../lib'\" >pyproject.toml", "uv sync", message="../lib"),
-    "named dotenv": Fixture("put .env", "cat .env", message="env-file"),
-    "implicit dotenv": Fixture("put .env", message="env-file"),
+    "ignored module": Fixture("put a/b.py; echo b.py >.gitignore", "python3 -m a.b", refusal="a/b.py"),
+    "ignored file in a script": Fixture("put a.csv; echo a.csv >.gitignore", "sh -c 'wc <a.csv'", refusal="a.csv"),
+    "missing script": Fixture("put train.py", "python3 trian.py", refusal="trian.py"),
+    "project above": Fixture("put ../pyproject.toml a.py", "uv run a.py", refusal="../pyproject.toml"),
+    "ignored lock": Fixture("put pyproject.toml uv.lock; echo uv.lock >.gitignore", "uv sync", refusal="uv.lock"),
+    "path dependency": Fixture("put ../lib/a; echo \"path = '../lib'\" >pyproject.toml", "uv sync", warning="../lib"),
+    "named dotenv": Fixture("put .env", "cat .env", refusal="env-file"),
+    "implicit dotenv": Fixture("put .env", warning="env-file"),
     "env defaults": Fixture(
         """echo 'env-file = ".env"' >ares.toml; echo 'E=\nA=${E:-a}\nB="${X:-${A}/b}"\nC=${A:-${X}}}' >.env""",
         "printenv A B C",
@@ -105,9 +126,16 @@ FIXTURES = {
 }
 
 
-def submit_with_cli(site: Site, root: Path, command: list[str], env: dict[str, str]) -> tuple[str, list[str]]:
+def submit_with_cli(
+    site: Site, root: Path, command: list[str], env: dict[str, str], persist: str
+) -> tuple[str, list[str]]:
     """Returns the job's ID, which is empty after a refusal, and the messages."""
-    options = ["--hold", f"--upload={root}", *(f"--env={name}={value}" for name, value in env.items())]
+    options = [
+        "--hold",
+        f"--upload={root}",
+        f"--persist={persist}",
+        *(f"--env={name}={value}" for name, value in env.items()),
+    ]
     own = {**site.env, "PATH": os.environ["PATH"], "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
     done = subprocess.run(
         [ARES, "submit", *options, "--", *command], env=own, stdin=subprocess.DEVNULL, capture_output=True, text=True
@@ -115,11 +143,13 @@ def submit_with_cli(site: Site, root: Path, command: list[str], env: dict[str, s
     return done.stdout.strip(), [it for it in done.stderr.splitlines() if not it.startswith(("Uploaded", "Already"))]
 
 
-def submit_with_python(site: Site, root: Path, command: list[str], env: dict[str, str]) -> tuple[str, list[str]]:
+def submit_with_python(
+    site: Site, root: Path, command: list[str], env: dict[str, str], persist: str
+) -> tuple[str, list[str]]:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
-            job = site.client().submit(command, upload=root, env=env, hold=True)
+            job = site.client().submit(command, upload=root, env=env, persist=persist, hold=True)
         except ValueError as error:
             return "", [str(error)]
     return str(job.id), [str(it.message) for it in caught if it.category is UserWarning]
@@ -139,11 +169,13 @@ def test_fixture(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, na
         monkeypatch.setenv(variable, value.replace("$PWD", str(root)))
     command = [word.replace("$PWD", str(root)) for word in shlex.split(fixture.command)]
     env = {variable: value.replace("$PWD", str(root)) for variable, value in fixture.env.items()}
-    job, messages = (submit_with_cli if client == "cli" else submit_with_python)(site, root, command, env)
-    if fixture.message:
+    submit = submit_with_cli if client == "cli" else submit_with_python
+    job, messages = submit(site, root, command, env, fixture.persist)
+    assert bool(job) != bool(fixture.refusal), messages
+    if message := fixture.refusal or fixture.warning:
         if job:
             site.ares("cancel", job)
-        assert fixture.message in "\n".join(messages)
+        assert message in "\n".join(messages)
         return
     assert messages == []
     root.rename(tmp_path / "moved")

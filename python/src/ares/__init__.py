@@ -13,7 +13,17 @@ The cluster is found as the command `ares` finds it. `help(ares.Options)` tells 
 """
 
 from ._cluster import Cluster, Event
-from ._errors import AresError, CannotRunWarning, JobFailed, Refused, RemoteTraceback, TaskError, TooLarge, Unreachable
+from ._errors import (
+    AresError,
+    CannotRunWarning,
+    JobFailed,
+    Refused,
+    RemoteTraceback,
+    TaskError,
+    TooLarge,
+    Unreachable,
+    WorkChanged,
+)
 from ._executor import Executor, JobFuture
 from ._job import Job
 from ._options import Changes, Options
@@ -36,4 +46,5 @@ __all__ = [
     "TaskError",
     "TooLarge",
     "Unreachable",
+    "WorkChanged",
 ]

@@ -20,7 +20,7 @@ from typing import IO, Any, NamedTuple
 
 import cloudpickle
 
-from . import _runner
+from . import _environment, _runner
 from ._errors import RemoteTraceback, TaskError
 
 Call = tuple[Sequence[object], Mapping[str, object]]
@@ -30,6 +30,15 @@ JOB_BYTES = 256 << 10
 # Arguments that share an upload. Each of their tasks unpacks all of them.
 BATCH_BYTES = 8 << 20
 VERSION = "{}.{}".format(*sys.version_info)
+
+
+class Interpreter(NamedTuple):
+    """The Python that makes the calls."""
+
+    # An absolute path, or a name in PATH.
+    name: str
+    # What its sys.prefix must be. Empty if the user has chosen it.
+    prefix: str = ""
 
 
 class Batch(NamedTuple):
@@ -42,11 +51,16 @@ class Batch(NamedTuple):
 
 
 def batches(
-    function: Callable[..., object], tasks: Sequence[Sequence[Call]], python: str, room: int, fields: Mapping[str, Any]
+    function: Callable[..., object],
+    tasks: Sequence[Sequence[Call]],
+    python: Interpreter,
+    room: int,
+    fields: Mapping[str, Any],
 ) -> list[Batch]:
     """As few jobs as hold the tasks, with scripts of at most `room` bytes."""
     # multiprocessing imports the script again in each child that it does not fork.
-    head = f"#!/usr/bin/env {python}\n{_source(_runner)}\nif __name__ == '__main__': "
+    head = f"#!/usr/bin/env {python.name}\n{_source(_runner)}\nif __name__ == '__main__': "
+    head += f"main({VERSION!r}, {python.prefix!r}, "
     # Four bytes become five characters.
     most = (room - len(head.encode()) - 64) * 4 // 5
     shared = (_source(cloudpickle.cloudpickle), _paths(fields.get("upload")), cloudpickle.dumps(function))
@@ -54,7 +68,7 @@ def batches(
 
     def inline(part: list[bytes]) -> list[Batch]:
         if packed := _packed(pickle.dumps((*shared, part)), most):
-            return [Batch(f"{head}main({VERSION!r}, {base64.b85encode(packed).decode()!r})\n", len(part))]
+            return [Batch(f"{head}{base64.b85encode(packed).decode()!r})\n", len(part))]
         if len(part) == 1:
             raise OverflowError
         return inline(part[: len(part) // 2]) + inline(part[len(part) // 2 :])
@@ -64,7 +78,7 @@ def batches(
             return uploaded(part[: len(part) // 2]) + uploaded(part[len(part) // 2 :])
         # A job with an upload starts in it, so the runner changes to the directory itself.
         directory = "." if "upload" in fields else fields.get("directory", ".")
-        return [Batch(f"{head}main({VERSION!r}, None, {directory!r})\n", len(part), pickle.dumps((*shared, part)))]
+        return [Batch(f"{head}None, {directory!r})\n", len(part), pickle.dumps((*shared, part)))]
 
     try:
         return inline(pickled) if pickled else []
@@ -106,8 +120,8 @@ def _paths(upload: str | None) -> list[str]:
 
 
 def environment() -> dict[str, str]:
-    """Variables with which a job starts on a machine that has this Python, if there is one, as with `ares submit`."""
-    found = {"ARES_PATH_PREPEND": os.path.dirname(sys.executable), "PYTHONUNBUFFERED": "1"}
+    """Variables with which a job starts on a machine that has this Python, as with `ares submit`."""
+    found = {_environment.PATH_PREPEND: os.path.dirname(sys.executable)}
     if sys.prefix != sys.base_prefix:
         found["VIRTUAL_ENV"] = sys.prefix
     elif os.path.isdir(os.path.join(sys.prefix, "conda-meta")):

@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from . import _options, _project, _settings, _umask
+from . import _environment, _needed_variables, _options, _project, _settings, _sweeps, _umask
 from ._errors import CannotRunWarning, Refused, warn_if_hopeless
 from ._job import Job, once, pages
 from ._options import Options
+from ._scripts import Scripts
 from ._service import Service, service_path
 from ._transport import Messages, Request, Transport
 from ._upload import Upload, without_upload
@@ -60,16 +61,12 @@ class Cluster:
         )
         self._find_project = _project.find if project else _project.Project
 
-    def _with_defaults(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        project = self._find_project()
-        return project.export(project.apply(options))
-
     def submit(
         self, command: Sequence[str | os.PathLike[str]], *, key: str | None = None, **options: Unpack[Options]
     ) -> Job:
         """Submits a command, which no shell reads. The same `key` again returns the same job, for a day."""
         project = self._find_project()
-        submission = _submission(command, project.export(project.apply(options)))
+        submission = _submission(command, options, project)
         if "upload" in submission:
             submission = Upload(self._transport, submission, project.env_files).send(submission)
         # Replicas up to 0.2 would refuse a repetition with another umask or none. Their agents ignore it anyway.
@@ -86,7 +83,7 @@ class Cluster:
 
     def preview(self, command: Sequence[str | os.PathLike[str]], **options: Unpack[Options]) -> dict[str, Any]:
         """When and where the job would start, as `Job.why` tells it. Nothing is submitted."""
-        submission = _submission(command, self._with_defaults(options))
+        submission = _submission(command, options, self._find_project())
         if "upload" in submission:
             submission = without_upload(submission)
         why: dict[str, Any] = self.request("POST", "/v1/preview", submission)
@@ -152,7 +149,7 @@ class Cluster:
             if duration is not None:
                 body[f"{name}_ms"] = _options.duration_ms(duration, name)
         project = self._find_project()
-        submission = _submission(command, project.export(project.apply(options)))
+        submission = _submission(command, options, project)
         if "upload" in submission:
             submission = Upload(self._transport, submission, project.env_files).send(submission)
         body["job"] = _umask.added(submission)
@@ -204,7 +201,13 @@ class Cluster:
         return self._transport.json(Request(method.upper(), path, query or {}, body, key))
 
 
-def _submission(command: Sequence[str | os.PathLike[str]], options: Mapping[str, Any]) -> dict[str, Any]:
+def _submission(
+    command: Sequence[str | os.PathLike[str]], options: Mapping[str, Any], project: _project.Project
+) -> dict[str, Any]:
     if isinstance(command, str):
         raise TypeError(f'command={command!r}: expected a list of words; for a shell write ["sh", "-c", TEXT]')
-    return _options.fields({**options, "command": command})
+    submission = _options.fields({**project.export(project.apply(options)), "command": command})
+    scripts = Scripts(submission)
+    _sweeps.check_items(submission, scripts)
+    needed = _needed_variables.of_command(submission, scripts, exports_none=project.exports_none)
+    return _environment.with_exported(submission, needed)

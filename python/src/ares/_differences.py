@@ -1,4 +1,8 @@
-"""Warns about what works in the directory but will not in its upload, as `ares submit --upload` does."""
+"""Finds what works in the directory but will not in its upload, as `ares submit --upload` does.
+
+A submission is refused if its command shows that the job needs something that it will lack. What is only a guess from
+the directory's contents is a warning.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +14,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from ._environment import ACTIVATED
 from ._listing import Listing, is_dotenv, real_path
-from ._named_files import advice_if_missing, inputs, shell_inputs
+from ._named_files import advice_if_missing, inputs, is_supplied, shell_inputs
 
 # Tools, and the files that they look for in the working directory and above.
 PROJECT_FILES = {
@@ -21,13 +26,29 @@ PROJECT_FILES = {
     "pixi": ("pixi.toml", "pyproject.toml", "pixi.lock"),
 }
 GIT_QUERIES = ("rev-parse", "describe", "log", "status", "diff", "Repo")
-ACTIVATED = ("VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV", "ARES_PATH_PREPEND")
+DOTENV_READERS = {"dotenv", "load_dotenv", "dotenv_values"}
 MAX_SCRIPT_BYTES = 1 << 20
 MAX_NAMES_SHOWN = 4
 
 
-def warn(listing: Listing, start: Path, submission: Mapping[str, Any]) -> None:
+def check(listing: Listing, start: Path, submission: Mapping[str, Any]) -> None:
     job = _Job(listing, start, submission)
+    _refuse(
+        "the command needs what the upload leaves out: {}; "
+        "list each in .aresignore: as !PATH to send it, or as PATH if the job does not read it",
+        job.omitted_needs(),
+    )
+    _refuse(
+        "the command's package manager reads files outside the upload: {}; "
+        "upload a directory that contains them, or copy them into it",
+        job.outside(job.project_files),
+    )
+    if DOTENV_READERS.intersection(job.words):
+        _refuse(
+            "the command loads variables with dotenv, and the upload leaves out {}; "
+            "name it as env-file in ares.toml, or list it in .aresignore if the job does not need it",
+            job.omitted_dotenv(),
+        )
     _warn(
         "git cannot list the tracked files of {}; those that an ignore rule matches are left out",
         listing.unreadable_repositories,
@@ -43,7 +64,7 @@ def warn(listing: Listing, start: Path, submission: Mapping[str, Any]) -> None:
     )
     _warn(
         "the command depends on files outside the upload: {}; upload a directory that contains them",
-        job.outside_inputs(),
+        job.outside(job.possible_inputs),
     )
     _warn(
         "these refer to the original directory, not to the job's copy: {}; use relative paths unless nodes share it",
@@ -57,10 +78,20 @@ def warn(listing: Listing, start: Path, submission: Mapping[str, Any]) -> None:
         _warn("the command queries git, but the job has no {}; read the commit from ARES_GIT_COMMIT", [".git"])
 
 
+def _refuse(template: str, subjects: Iterable[str | Path]) -> None:
+    if names := _names(subjects):
+        raise ValueError(template.format(names))
+
+
 def _warn(template: str, subjects: Iterable[str | Path]) -> None:
-    if names := sorted({repr(str(it)) for it in subjects}):
-        more = f" and {len(names) - MAX_NAMES_SHOWN} more" if len(names) > MAX_NAMES_SHOWN else ""
-        warnings.warn(template.format(", ".join(names[:MAX_NAMES_SHOWN]) + more), stacklevel=6)
+    if names := _names(subjects):
+        warnings.warn(template.format(names), stacklevel=6)
+
+
+def _names(subjects: Iterable[str | Path]) -> str:
+    names = sorted({repr(str(it)) for it in subjects})
+    more = f" and {len(names) - MAX_NAMES_SHOWN} more" if len(names) > MAX_NAMES_SHOWN else ""
+    return ", ".join(names[:MAX_NAMES_SHOWN]) + more
 
 
 def _read_script(file: Path) -> str:
@@ -73,25 +104,35 @@ def _read_script(file: Path) -> str:
 class _Job:
     def __init__(self, listing: Listing, start: Path, submission: Mapping[str, Any]) -> None:
         self.listing, self.root, self.start = listing, listing.root, start
-        self.env = submission.get("env", {})
+        self.submission, self.env = submission, submission.get("env", {})
         command = list(map(str, submission.get("command", [])))
         self.inputs = [*inputs(command, "script" in submission), *shell_inputs(command)]
         scripts = (_read_script(start / it) for it in self.inputs if it.endswith((".py", ".sh")))
         text = "\n".join([" ".join(command), submission.get("script", ""), *scripts])
         self.words = re.findall(r"[\w-]+", re.sub(r"(?m)^[ \t]*#.*", "", text))
-        named = (*self.inputs, *str(self.env.get("PYTHONPATH", "")).split(":"), *self._project_files())
-        # What the job reads by a relative path, and will not find.
-        self.missing = [
+        self.named_paths = [*self.inputs, *str(self.env.get("PYTHONPATH", "")).split(":")]
+        self.project_files = list(self._project_files())
+        self.possible_inputs = list(self.named_paths)
+        for file in self.project_files:
+            named = [it for it in re.split("[\"']", _read_script(start / file)) if it.split("/")[0] == ".."]
+            self.possible_inputs += [os.path.join(os.path.dirname(file), it) for it in named]
+
+    def missing(self, paths: Iterable[str]) -> list[Path]:
+        """The real paths of those that exist here, and that the job will not find."""
+        start = self.start.relative_to(self.root)
+        return [
             real
-            for it in named
-            if (real := real_path(start / it)) and advice_if_missing(listing, start.relative_to(self.root) / it)
+            for it in paths
+            if (real := real_path(self.start / it))
+            and advice_if_missing(self.listing, start / it)
+            and not is_supplied(start, self.submission, it)
         ]
 
     def calls(self, tool: str, verbs: tuple[str, ...]) -> bool:
         return any(first == tool and second in verbs for first, second in itertools.pairwise(self.words))
 
     def _project_files(self) -> Iterator[str]:
-        """The files that the command's package manager reads, and the paths above them that they name."""
+        """The files that the command's package manager reads."""
         top, above = self.listing.repository, (self.start, *self.start.parents)
         for tool, names in PROJECT_FILES.items():
             if not self.calls(tool, ("run", "sync", "install")):
@@ -100,17 +141,24 @@ class _Job:
             files = [file for file in nearest if file]
             for file in files:
                 if file.parent == files[0].parent or (top and file.is_relative_to(top)):
-                    named = [it for it in re.split("[\"']", _read_script(file)) if it.split("/")[0] == ".."]
-                    yield from (os.path.relpath(file.parent / it, self.start) for it in (file.name, *named))
+                    yield os.path.relpath(file, self.start)
+
+    def omitted_needs(self) -> Iterator[Path]:
+        """A word without a slash may be no path, as in `--report_to wandb`."""
+        if missing := self.missing([*self.project_files, *(it for it in self.named_paths if "/" in it)]):
+            for path in self.listing.omitted:
+                if (real := real_path(path)) and any(it.is_relative_to(real) for it in missing):
+                    yield path.relative_to(self.root)
 
     def omitted_inputs(self) -> Iterator[Path]:
         """Tracked files, parts of uploaded Python packages, and what the command reads."""
+        missing = self.missing(self.possible_inputs)
         for path in self.listing.omitted:
             is_module = path.suffix in (".py", ".so") or os.path.exists(path / "__init__.py")
             if (
                 (path in self.listing.tracked and path.name != "__pycache__" and not is_dotenv(path))
                 or (is_module and path.with_name("__init__.py") in self.listing.sizes)
-                or any(it.is_relative_to(path) for it in self.missing)
+                or any(it.is_relative_to(path) for it in missing)
             ):
                 yield path.relative_to(self.root)
 
@@ -124,8 +172,9 @@ class _Job:
         working = (link.relative_to(self.root) for link in self.listing.links if os.path.exists(link))
         return (link for link in working if advice_if_missing(self.listing, link))
 
-    def outside_inputs(self) -> Iterator[str]:
-        return (os.path.relpath(it, self.start) for it in self.missing if not it.is_relative_to(self.root))
+    def outside(self, paths: Iterable[str]) -> Iterator[str]:
+        """Those of the paths that lie outside the upload."""
+        return (os.path.relpath(it, self.start) for it in self.missing(paths) if not it.is_relative_to(self.root))
 
     def local_references(self) -> Iterator[str | Path]:
         """Arguments, links and the names of variables. Values may be secret."""

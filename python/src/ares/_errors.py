@@ -44,6 +44,10 @@ class TooLarge(AresError):
     """A call, a request or an array is larger than the limit. Nothing was done."""
 
 
+class WorkChanged(AresError):
+    """A key's earlier tasks have other code, uploaded files or exported variables. Nothing was submitted."""
+
+
 class JobFailed(AresError):
     """A task ended without a result or an exception: it was killed, ran out of time or memory, or could not start.
 

@@ -7,7 +7,9 @@ import concurrent.futures
 import contextlib
 import functools
 import json
+import os
 import queue
+import sys
 import threading
 import time
 import warnings
@@ -15,7 +17,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from . import _calls, _keys, _options, _umask
+import cloudpickle
+
+from . import _calls, _code, _environment, _keys, _needed_variables, _options, _umask
 from ._calls import Batch, Call
 from ._cluster import Cluster
 from ._ends import Ends
@@ -77,18 +81,18 @@ class Executor(concurrent.futures.Executor):
 
     The function and its arguments travel in the job, and the result comes from the job's machine: no shared disk is
     needed. That machine needs the same minor version of Python, and the modules that the function imports. `python`
-    names its interpreter there; by default it is this one where the machine has it, or else `python3.N` of its PATH.
+    names its interpreter there; by default it is this one, and a task fails on a machine that lacks it.
 
     With `upload="."`, tasks run in a copy of that directory as of the first call, and import modules from it.
-    A later call warns if one of its files has changed.
+    A later call gets a new copy if it names a file that has changed, or if a changed module was reloaded.
 
     A task that raises is not tried again, unless `retries` says so. One whose machine is lost starts anew.
 
     With a `key`, the same program started again takes over its earlier tasks that have succeeded or still go on, and
     submits only the others. Calls are the same if the function's name, the arguments and their turn among such calls
     are, and the options that may change a result, such as `env`, `image` and `gpus`. Time limit, memory and priority
-    don't count. Nor do the function's code, global variables and uploaded files: after changing what it computes, take
-    a new key.
+    don't count. If the code, the global variables that it uses, the upload or the exported variables have changed, the
+    call raises `WorkChanged`. With `resume=True` it keeps what succeeded, and runs the rest with the new code.
     """
 
     def __init__(
@@ -97,6 +101,7 @@ class Executor(concurrent.futures.Executor):
         *,
         python: str | None = None,
         key: str | None = None,
+        resume: bool = False,
         **options: Unpack[Options],
     ) -> None:
         if isinstance(cluster, int) or "max_workers" in options:
@@ -110,12 +115,22 @@ class Executor(concurrent.futures.Executor):
         self._env_files = project.env_files
         project.defaults.pop("rank_variables", None)
         self._fields = {"retries": 0, **_options.fields(project.apply(options))}
-        # Without the variables of this interpreter: another environment of the same program takes over its results.
         self._setting = _keys.setting({**self._fields, "python": python})
-        self._fields = project.export(self._fields)
+        own_env = self._fields.get("env", {})
+        self._exported = {name: it for name, it in project.exported.items() if name not in own_env}
+        self._fields = project.export(self._fields, has_own_python=True)
+        self._python = _calls.Interpreter(python or f"python{_calls.VERSION}")
         if python is None and "image" not in self._fields:
-            self._fields["env"] = {**_calls.environment(), **self._fields.get("env", {})}
-        self._python = python or f"python{_calls.VERSION}"
+            for name in _environment.ROOTS:
+                if own_env.get(name, sys.prefix) != sys.prefix:
+                    raise ValueError(f"env names another {name} than this program's: name its interpreter with python=")
+            self._python = _calls.Interpreter(self._python.name, sys.prefix)
+            others = {
+                name: it for name, it in self._fields.get("env", {}).items() if name not in _environment.ACTIVATED
+            }
+            self._fields["env"] = {"PYTHONUNBUFFERED": "1", **others, **_calls.environment()}
+        self._resume = resume
+        self._exports_none = project.exports_none
         self._key = None if key is None else _keys.checked(key)
         # Guards the jobs that had this key before, and how often each call was made.
         self._keyed = threading.Lock()
@@ -230,28 +245,43 @@ class Executor(concurrent.futures.Executor):
         unanswered: Request | None = None
         try:
             fields = _umask.added({"name": _name(fn), "command": ["call.py"], **self._fields})
+            needed = {} if self._exports_none else _needed_variables.select(_code.variables_read(fn), fields)
+            fields = _environment.with_exported(fields, needed)
             if not is_array:
                 fields.pop("array_limit", None)
             room = _calls.JOB_BYTES - len(json.dumps(fields)) - 1024
             named, calls, hopeless = self._key if key is None else _keys.checked(key), "", None
+            version, outdated = "", []
+            upload = self._upload_for(fn, tasks) if "upload" in fields else None
             if named is not None:
+                version = _keys.version((fn, tasks), upload.content_digest if upload else "", self._exported | needed)
                 earlier, calls = self._known(named, (fn, tasks, is_array, is_chunk), is_own=key is None)
-                self._take_over(earlier.kept(calls), futures, fn, is_chunk)
+                # The cluster is asked within this block, so no end is missed.
+                with self._ends.submitting() as expect:
+                    found = list(earlier.kept(calls))
+                    if not self._resume:
+                        _keys.check_unchanged(named, found, version)
+                    for kept in found:
+                        if kept.open and kept.version != version:
+                            outdated.append(kept.whole)
+                            kept.open.clear()
+                        self._take_over(kept, futures, fn, is_chunk)
+                        if kept.open:
+                            expect(kept.whole, [id for id in kept.open.values() if id != kept.whole])
             # All are packed first: if one is too large, none is submitted.
             gaps = _keys.gaps(len(tasks), futures)
             packed = [
                 (it.start, _calls.batches(fn, tasks[it.start : it.stop], self._python, room, fields)) for it in gaps
             ]
-            self._check_size(max((len(batch.calls) for _, batches in packed for batch in batches), default=0))
-            if packed and "upload" in fields and (changed := self._upload.newly_changed_file()):
-                advice = "its tasks still get the files as of its first call. Make a new Executor to use the new ones"
-                warnings.warn(f"{changed} has changed since this Executor uploaded it: {advice}", stacklevel=3)
+            if size := max((len(batch.calls) for _, batches in packed for batch in batches), default=0):
+                upload = upload or self._upload
+                _check_size(size, upload)
             for first, batches in packed:
                 for batch in batches:
                     count = batch.tasks
-                    job = {**self._job(fields, batch), **({"array": [[0, count - 1]]} if is_array else {})}
+                    job = {**_job(fields, batch, upload), **({"array": [[0, count - 1]]} if is_array else {})}
                     if named is not None:
-                        job["labels"] = {**fields.get("labels", {}), **_keys.labels(named, calls, first)}
+                        job["labels"] = {**fields.get("labels", {}), **_keys.labels(named, calls, first, version)}
                     with self._ends.submitting() as expect:
                         unanswered = Request("POST", "/v1/jobs", {}, job, new_key())
                         answer = self.cluster._transport.json(unanswered)
@@ -263,6 +293,9 @@ class Executor(concurrent.futures.Executor):
                         unanswered = None
                         expect(whole, ids)
                     first, hopeless = first + count, answer if answer["hopeless"] or "warning" in answer else hopeless
+            # Only now, so that they go on if their successors are refused.
+            for whole in outdated:
+                self.cluster.job(whole).cancel()
             if hopeless:
                 warn_if_hopeless(hopeless, depth=2)
         except BaseException as error:
@@ -283,22 +316,19 @@ class Executor(concurrent.futures.Executor):
     def _upload(self) -> Upload:
         return Upload(self.cluster._transport, self._fields, self._env_files)
 
-    def _check_size(self, size: int) -> None:
-        if size and size > self._upload.room:
-            raise TooLarge(
-                f"the function and its arguments have {size / 2**20:.1f} MiB as a pickle, and an upload "
-                f"has room for {self._upload.room / 2**20:.1f} MiB: "
-                "let the function read large data from a file or a server"
-            )
-
-    def _job(self, fields: dict[str, Any], batch: Batch) -> dict[str, Any]:
-        """The submission of a batch, after sending its upload if it has one."""
-        job = {**fields, "script": batch.script}
-        if batch.calls and "image" in job and "directory" in job and "upload" not in job:
-            job["mounts"] = [*job.get("mounts", []), {"source": job["directory"], "target": job["directory"]}]
-        if batch.calls or "upload" in job:
-            return self._upload.send(job, {CALLS: batch.calls} if batch.calls else {})
-        return job
+    def _upload_for(self, function: object, tasks: object) -> Upload:
+        """Edits do not reach the tasks of a running program, unless the program itself has taken them up."""
+        upload = self._upload
+        if not (changed := upload.changed_files()):
+            return upload
+        call = cloudpickle.dumps((function, tasks))
+        if upload.has_reloaded(changed) or any(os.fsencode(file.name) in call for file in changed):
+            self._upload = Upload(self.cluster._transport, self._fields, self._env_files)
+        elif not upload.has_warned:
+            upload.has_warned = True
+            advice = "its tasks still get the earlier files. Make a new Executor to use the new ones"
+            warnings.warn(f"{changed[0]} has changed since this Executor uploaded it: {advice}", stacklevel=4)
+        return self._upload
 
     def _take_back(self, submission: Request) -> None:
         """Cancels the job of a submission that Ctrl-C has cut off. A repetition tells its id."""
@@ -307,7 +337,7 @@ class Executor(concurrent.futures.Executor):
 
     def _known(self, key: str, calls: object, *, is_own: bool) -> tuple[_keys.Earlier, str]:
         """The jobs that have the key, and the name of these calls among them. `is_own`: it is the executor's key."""
-        name = _keys.digest((key, self._setting, calls))
+        name = _code.identity((key, self._setting, calls))
         if not is_own:
             return _keys.Earlier(self.cluster, key), name
         with self._keyed:
@@ -316,18 +346,11 @@ class Executor(concurrent.futures.Executor):
             self._made[name] += 1
             return self._earlier, f"{name}-{self._made[name]}"
 
-    def _take_over(
-        self, found: Iterator[_keys.Kept], futures: dict[int, JobFuture[Any]], function: object, is_chunk: bool
-    ) -> None:
-        # `found` asks the cluster within this block, so no end is missed.
-        with self._ends.submitting() as expect:
-            for kept in found:
-                for place, id in (kept.done | kept.open).items():
-                    futures[place] = self._pending.get(id) or self._future(id, kept.whole, function, is_chunk)
-                for id in kept.done.values():
-                    self._on_end(id, "SUCCEEDED")
-                if kept.open:
-                    expect(kept.whole, [id for id in kept.open.values() if id != kept.whole])
+    def _take_over(self, kept: _keys.Kept, futures: dict[int, JobFuture[Any]], fn: object, is_chunk: bool) -> None:
+        for place, id in (kept.done | kept.open).items():
+            futures[place] = self._pending.get(id) or self._future(id, kept.whole, fn, is_chunk)
+        for id in kept.done.values():
+            self._on_end(id, "SUCCEEDED")
 
     def _future(self, id: int, whole: int, function: object, is_chunk: bool) -> JobFuture[Any]:
         future: JobFuture[Any] = JobFuture(self, self.cluster.job(id), self.cluster.job(whole), function, is_chunk)
@@ -395,6 +418,24 @@ class Executor(concurrent.futures.Executor):
                 if refusal.reason != AGENT_SILENT or time.monotonic() > since + self.cluster._timeout_s:
                     raise
                 time.sleep(0.5)
+
+
+def _check_size(size: int, upload: Upload) -> None:
+    if size > upload.room:
+        raise TooLarge(
+            f"the function and its arguments have {size / 2**20:.1f} MiB as a pickle, and an upload "
+            f"has room for {upload.room / 2**20:.1f} MiB: let the function read large data from a file or a server"
+        )
+
+
+def _job(fields: dict[str, Any], batch: Batch, upload: Upload | None) -> dict[str, Any]:
+    """The submission of a batch, after sending its upload if it has one."""
+    job = {**fields, "script": batch.script}
+    if batch.calls and "image" in job and "directory" in job and "upload" not in job:
+        job["mounts"] = [*job.get("mounts", []), {"source": job["directory"], "target": job["directory"]}]
+    if upload and (batch.calls or "upload" in job):
+        return upload.send(job, {CALLS: batch.calls} if batch.calls else {})
+    return job
 
 
 def _name(function: Callable[..., object]) -> str:

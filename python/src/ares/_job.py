@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import http.client
 import json
 import math
@@ -298,7 +299,7 @@ class Job:
         """The files that it left in its fresh directory, each with `path`, `size` and `modified`.
 
         For an array, those of all its tasks or their reruns, each with the task's `index`. Without `rank`, those of all
-        its nodes: the lowest rank that wrote a file wins.
+        its nodes: a path is listed for each one that wrote it, with that node's `rank`.
 
         If the final files of a job with `persist` are unreachable, `allow_stale` reads a copy from before its end.
         """
@@ -322,6 +323,9 @@ class Job:
         allow_stale: bool = False,
     ) -> Path:
         """Copies one of these files to a file, which it replaces, or into a directory. Returns the copy's path.
+
+        Raises `FileExistsError` if the directory has another file of that name, and `Refused` with the reason CONFLICT
+        if the job's nodes wrote different files at the path and no `rank` chooses one.
 
         Missing directories are created. End `to` with a slash to name a directory that does not exist yet.
 
@@ -385,6 +389,9 @@ class Job:
         try:
             with part.open("wb") as into:
                 self.copy(path, into, rank=rank, attempt=attempt, allow_stale=allow_stale)
+            if is_directory and target.exists() and not _are_equal(part, target):
+                advice = "remove it, choose another directory, or name the file itself as `to` to replace it"
+                raise FileExistsError(f"{target} exists and differs from {path} of job {self.id}: {advice}")
             part.replace(target)
         finally:
             part.unlink(missing_ok=True)
@@ -447,6 +454,12 @@ def _read_tasks(tasks: dict[int, Job], path: str, read: Callable[[int], _T]) -> 
             if not (isinstance(future.exception(), Refused) and tasks[index]._has_removed(path))
         }
     return {index: future.result() for index, future in (kept or futures).items()}
+
+
+def _are_equal(one: Path, other: Path) -> bool:
+    # filecmp remembers its results by the sizes and times of the files.
+    filecmp.clear_cache()
+    return filecmp.cmp(one, other, shallow=False)
 
 
 def _file_query(rank: int | None, attempt: int | None, allow_stale: bool) -> dict[str, Any]:

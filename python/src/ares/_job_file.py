@@ -89,7 +89,7 @@ def _boolean(value: Any) -> bool:
 
 
 def _ms_with_unit(value: object) -> int:
-    if str(value).isdigit():
+    if str(value).isdigit() and int(str(value)):
         raise ValueError("a unit is required, as in 10m")
     return _ms(value)
 
@@ -189,5 +189,5 @@ FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "output": ("stdout", text),
     "retry_on": ("retry_on", lambda value: [_integer(it) for it in names(value)]),
     "signal": ("warning", _warning),
-    "time_limit": ("limit_ms", _ms),
+    "time_limit": ("limit_ms", _ms_with_unit),
 }

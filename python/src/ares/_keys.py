@@ -1,33 +1,34 @@
 """Finds the tasks that an earlier run of a program submitted under a key.
 
-A job has two labels for it: the key, and a digest of the calls with the place of its first task among them. An
-Idempotency-Key would not do: it lasts a day, and pickles of the same function differ from run to run.
+A job has three labels for it: the key, a digest of the calls with the place of its first task among them, and the
+version of the work. An Idempotency-Key would not do: it lasts a day, and pickles of the same function differ from run
+to run.
 """
 
 from __future__ import annotations
 
 import collections
-import contextlib
-import hashlib
-import io
 import json
-import pickle
-import sys
+import re
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
-from types import CodeType, FunctionType, ModuleType
-from typing import Any
 
-import cloudpickle
-
+from . import _code
 from ._cluster import Cluster
-from ._errors import Refused
+from ._errors import Refused, WorkChanged
 from ._job import Job
 from ._runner import RESULT
 from ._transport import AGENT_SILENT
 
-KEY, CALLS = "python-key", "python-calls"
+KEY, CALLS, VERSION = "python-key", "python-calls", "python-version"
+# What the digests in a version stand for.
+VERSION_PARTS = ("the code or its global variables", "the upload", "the exported variables")
+# `export = ["all"]` sends these, and they differ in each login and terminal.
+SESSION_VARIABLES = re.compile(
+    r"(SSH|XDG|DBUS|TMUX|TERM|ITERM|VSCODE|JPY|GPG|SYSTEMD)(_.*)?|DISPLAY|XAUTHORITY|STY|WINDOW(ID)?|COLUMNS|LINES"
+    r"|INVOCATION_ID|JOURNAL_STREAM"
+)
 # The most that the value of a label may have.
 KEY_BYTES = 128
 # As long as machines keep results by default.
@@ -52,8 +53,8 @@ def checked(key: object) -> str:
     return key
 
 
-def labels(key: str, calls: str, first: int) -> dict[str, str]:
-    return {KEY: key, CALLS: f"{calls}:{first}"}
+def labels(key: str, calls: str, first: int, version: str) -> dict[str, str]:
+    return {KEY: key, CALLS: f"{calls}:{first}", VERSION: version}
 
 
 def setting(fields: Mapping[str, object]) -> str:
@@ -61,46 +62,25 @@ def setting(fields: Mapping[str, object]) -> str:
     return json.dumps({name: it for name, it in fields.items() if it and name not in INCIDENTAL}, sort_keys=True)
 
 
-def digest(value: object) -> str:
-    """The same in each run of a program. A function counts by its name and the values that it encloses."""
-    functions: dict[FunctionType, int] = {}
+def version(calls: object, upload: str, exported: Mapping[str, str]) -> str:
+    """What decides the results of calls, and may change while they stay the same calls."""
+    variables = sorted(it for it in exported.items() if not SESSION_VARIABLES.fullmatch(it[0]))
+    return ":".join([_code.digest(calls), upload[:32], _code.identity(variables)])
 
-    def stand_in(it: Any) -> object:
-        if type(it) is str:
-            # Pickle would tell two equal texts from one that is used twice.
-            return it.encode(errors="surrogatepass")
-        if type(it) in (set, frozenset):
-            return sorted(map(of, it))
-        if isinstance(it, type):
-            return (it.__module__, it.__qualname__)
-        if isinstance(it, ModuleType):
-            return (it.__name__,)
-        if isinstance(it, CodeType):
-            return (it.co_code, it.co_names, it.co_consts)
-        if not isinstance(it, FunctionType):
-            return None
-        if it in functions:
-            return functions[it]
-        functions[it] = len(functions)
-        enclosed = []
-        for cell in it.__closure__ or ():
-            with contextlib.suppress(ValueError):
-                enclosed.append(cell.cell_contents)
-        code = it.__code__ if it.__name__ == "<lambda>" else None
-        # cloudpickle sends a function of a module by its name, so what that encloses need not be picklable.
-        named: object = sys.modules.get(it.__module__)
-        for name in it.__qualname__.split("."):
-            named = getattr(named, name, None)
-        is_own = it.__module__ == "__main__" or named is not it
-        return (it.__module__, it.__qualname__, code, (it.__defaults__, it.__kwdefaults__, enclosed) if is_own else ())
 
-    def of(it: object) -> str:
-        file = io.BytesIO()
-        methods = {"persistent_id": staticmethod(stand_in)}
-        type("Steady", (cloudpickle.Pickler,), methods)(file, pickle.DEFAULT_PROTOCOL).dump(it)
-        return hashlib.sha256(file.getvalue()).hexdigest()[:32]
-
-    return of(value)
+def check_unchanged(key: str, found: Sequence[Kept], version: str) -> None:
+    for kept in found:
+        if kept.version == version:
+            continue
+        # Releases up to 0.6.0 recorded no version.
+        cause = "it does not record its code"
+        if kept.version:
+            parts = zip(VERSION_PARTS, kept.version.split(":"), version.split(":"), strict=False)
+            cause = f"{' and '.join(name for name, old, new in parts if old != new)} changed since"
+        raise WorkChanged(
+            f"job {kept.whole} made these calls under the key {key!r}, and {cause}. Use a new key to compute all "
+            "again, or Executor(resume=True) to keep what succeeded and run the rest with the new code"
+        )
 
 
 def gaps(count: int, taken: Container[int]) -> list[range]:
@@ -118,6 +98,7 @@ class Kept:
     """What is of use in one job or array: the ids of tasks, by their places among all calls."""
 
     whole: int
+    version: str
     done: dict[int, int] = field(default_factory=dict)
     open: dict[int, int] = field(default_factory=dict)
 
@@ -128,20 +109,20 @@ class Earlier:
     def __init__(self, cluster: Cluster, key: str) -> None:
         self._cluster = cluster
         self._is_silent = False
-        self._jobs: dict[str, list[tuple[int, int]]] = collections.defaultdict(list)
+        self._jobs: dict[str, list[tuple[int, int, str]]] = collections.defaultdict(list)
         since = datetime.now(timezone.utc) - LOOKS_BACK
         for job in cluster.jobs(mine=True, whole=True, labels={KEY: key}, state=LIVE + ENDED, since=since):
             calls, _, first = job["labels"].get(CALLS, "").partition(":")
             # A resubmitted array has the labels of the old one, and only some of its tasks.
             if first.isdecimal() and job["again_of"] is None:
-                self._jobs[calls].append((job["id"], int(first)))
+                self._jobs[calls].append((job["id"], int(first), job["labels"].get(VERSION, "")))
 
     def kept(self, calls: str) -> Iterator[Kept]:
         """For each place at most one task, the newest that has a result or may still get one."""
         taken: set[int] = set()
         self._is_silent = False
-        for whole, first in sorted(self._jobs.get(calls, ()), reverse=True):
-            kept = Kept(whole)
+        for whole, first, version in sorted(self._jobs.get(calls, ()), reverse=True):
+            kept = Kept(whole, version)
             for place, (id, state) in enumerate(self._tasks(self._cluster.job(whole)), first):
                 if place in taken:
                     continue
@@ -150,7 +131,8 @@ class Earlier:
                 elif state == "done" and self._has_result(id):
                     kept.done[place] = id
             taken.update(kept.open, kept.done)
-            yield kept
+            if kept.open or kept.done:
+                yield kept
 
     def _tasks(self, whole: Job) -> Sequence[tuple[int, str]]:
         """The id of each task, and whether it is done, open or lost."""
@@ -165,7 +147,7 @@ class Earlier:
     def _has_result(self, id: int) -> bool:
         """False if its machine has removed it."""
         try:
-            return self._is_silent or any(file["path"] == RESULT for file in self._cluster.job(id).files())
+            return self._is_silent or any(file["path"] == RESULT for file in self._cluster.job(id).files(rank=0))
         except Refused as refusal:
             # Each such answer takes long, and the machine may come back: the futures wait for it.
             self._is_silent = refusal.reason == AGENT_SILENT

@@ -2,33 +2,49 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import re
-import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from ._listing import Listing, is_always_excluded, is_dotenv
+from ._scripts import simple_commands, typed_scripts
 
 INTERPRETERS = ("python", "python3", "torchrun", "bash", "sh")
 OUTPUT_WORDS = {"out", "outfile", "output", "save", "log", "logfile"}
+# Programs whose arguments need not exist.
+MAKERS = ("echo", "printf", "mkdir", "touch")
 COPY_ADVICE = "copy the file to an uploaded directory, or use its absolute path on the nodes"
 
 
-def check(listing: Listing, start: Path, command: Sequence[str], has_script: bool) -> None:
+def check(listing: Listing, start: Path, submission: Mapping[str, Any]) -> None:
+    command, has_script = list(map(str, submission.get("command", []))), "script" in submission
     if not has_script and (file := _entry_point(command)) and not (os.path.isabs(file) or os.path.exists(start / file)):
         raise ValueError(f"the command names {file!r}, which is not in the upload of {start}")
-    for name in inputs(command, has_script):
-        if os.path.isfile(start / name) and (
-            advice := advice_if_missing(listing, start.relative_to(listing.root) / name)
-        ):
+    for name in (*inputs(command, has_script), *shell_inputs(command)):
+        if not os.path.isfile(start / name) or is_supplied(start.relative_to(listing.root), submission, name):
+            continue
+        if os.path.isabs(name) and listing.locate(name):
+            raise ValueError(f"the command names {name!r} instead of its copy in the upload; use a relative path")
+        if advice := advice_if_missing(listing, start.relative_to(listing.root) / name):
             if is_dotenv(start / name):
                 advice = f"name it as env-file in ares.toml instead; to upload its secrets, {advice}"
             else:
                 advice += "; if it is an output, move the local file away"
             raise ValueError(f"the command names {name!r}, which is not in the upload; {advice}")
+
+
+def is_supplied(start: Path, submission: Mapping[str, Any], name: str) -> bool:
+    """Whether the job gets this path from an input, or keeps its own files there. `start` is within the upload."""
+    path = start / name
+    if path.is_absolute() or ".." in path.parts:
+        return False
+    if (persist := submission.get("persist", "")) not in ("", ".") and path.is_relative_to(start / persist):
+        return True
+    targets = (Path(it["path"]) for it in submission.get("inputs", ()) if it["path"] != ".")
+    return any(path.is_relative_to(target) or target.is_relative_to(path) for target in targets)
 
 
 def inputs(command: Sequence[str], has_script: bool) -> Iterator[str]:
@@ -46,13 +62,13 @@ def inputs(command: Sequence[str], has_script: bool) -> Iterator[str]:
 
 
 def shell_inputs(command: Sequence[str]) -> Iterator[str]:
-    """The same for the script of `sh -c`. They are approximate, and only cause warnings."""
-    for shell, option, script in zip(command, command[1:], command[2:], strict=False):
-        if shell.endswith("sh") and re.fullmatch(r"-[a-z]*c", option):
-            words = shlex.shlex(script, posix=True, punctuation_chars=True)
-            words.whitespace_split = True
-            with contextlib.suppress(ValueError):
-                yield from inputs(list(words), False)
+    """The same for the script of `sh -c`, up to its first `cd`."""
+    for script in typed_scripts(command):
+        for words in simple_commands(script):
+            if words[0] == "cd":
+                break
+            if words[0] not in MAKERS:
+                yield from inputs(words, False)
 
 
 def _entry_point(command: Sequence[str]) -> str | None:

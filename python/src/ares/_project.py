@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import fnmatch
 import os
-import re
 import stat
 import sys
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from . import _env_file, _job_file, _options, _text
+from . import _env_file, _environment, _job_file, _options, _text
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -22,10 +19,6 @@ else:
 
 FILE_NAME = "ares.toml"
 MAX_FILE_BYTES = 16 << 20
-# No pattern exports these: they would be wrong on a node.
-HOST_VARIABLES = re.compile("ARES_.*|HOME|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|HOSTNAME|TMPDIR|TERM|SSH_AUTH_SOCK")
-TORCHRUN_VARIABLES = ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT")
-JOB_DEFAULTS = (*TORCHRUN_VARIABLES, "PET_RDZV_CONF", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT")
 GPU_COUNTS = {"gpus", "gpus_per_node", "gpus_per_rank"}
 GPU_SHARES = {"gpu_share", "gpu_mem", "gpu_mem_mib"}
 # An option on one side overrides the defaults on the other.
@@ -47,6 +40,7 @@ class Project:
     starts_here: bool = False
     # The caller's variables that `export` selects.
     exported: dict[str, str] = field(default_factory=dict)
+    exports_none: bool = False
     env_files: list[Path] = field(default_factory=list)
 
     def apply(self, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -64,7 +58,9 @@ class Project:
         if "persist" not in given and (is_shared or given & {"anywhere", "clusters", "region"}):
             merged.pop("persist", None)
         if self.defaults.get("gpus") and not merged.keys() & (GPU_COUNTS | GPU_SHARES):
-            warnings.warn(f"nodes overrides gpus in {FILE_NAME}: set gpus_per_node to get GPUs", stacklevel=3)
+            raise ValueError(
+                f"nodes overrides gpus in {FILE_NAME}, so the job would get no GPUs: add gpus_per_node, as 0 for none"
+            )
         for name in {"env", "labels"} & given & self.defaults.keys():
             merged[name] = {**self.defaults[name], **options[name]}
         if self.starts_here and not merged.get("upload") and not merged.get("inputs"):
@@ -73,19 +69,24 @@ class Project:
             merged[name] = _job_file.path(merged[name], Path(merged.get("directory") or "."))
         return merged
 
-    def export(self, options: dict[str, Any]) -> dict[str, Any]:
-        """Adds the exported variables, which do not override those of an image."""
-        if not self.exported:
-            return options
-        env = options.get("env") or {}
-        options = {**options, "env": {**self.exported, **env}}
-        if options.get("image"):
-            options["exported"] = sorted(self.exported.keys() - env.keys())
-        return options
+    def export(self, options: dict[str, Any], *, has_own_python: bool = False) -> dict[str, Any]:
+        """Adds the caller's variables.
+
+        `has_own_python`: the job names its interpreter, so it needs the activated environment only if that is exported.
+        """
+        env, exported = options.get("env") or {}, dict(self.exported)
+        gets_own_tools = not (self.exports_none or has_own_python or options.get("image") or "PATH" in env)
+        if gets_own_tools:
+            exported |= _environment.home_directories()
+        # An editable installation in the activated environment would import the original instead of the upload.
+        is_activated = (gets_own_tools and not options.get("upload")) or exported.keys() & _environment.ROOTS
+        if is_activated and not env.keys() & _environment.ROOTS:
+            exported |= _environment.activated()
+        return _environment.with_exported(options, exported)
 
 
 def find() -> Project:
-    """The project of the current directory, which is empty without a file that only this user controls."""
+    """The project of the current directory, which is empty without a file. One that others control is refused."""
     try:
         here = _current_directory()
     except FileNotFoundError:
@@ -100,7 +101,7 @@ def find() -> Project:
                         return _parse(_read(file), path.parent)
                     except ValueError as error:
                         raise ValueError(f"{path}: {error}") from None
-        warnings.warn(f"ignoring {path}: it must be owned by you and not be world-writable", stacklevel=4)
+        raise ValueError(f"{path} must be owned by you and not be world-writable: Cluster(project=False) ignores it")
     return Project()
 
 
@@ -132,7 +133,8 @@ def _parse(text: str, root: Path) -> Project:
                         raise ValueError('expected "here" or "fresh"')
                     project.starts_here = (os.environ.get("ARES_START") or value) == "here"
                 case "export":
-                    project.exported = _exported(_job_file.names(value))
+                    project.exported = _environment.exported(_job_file.names(value))
+                    project.exports_none = "none" in map(str.lower, _job_file.names(value))
                 case "env_file":
                     for name in _job_file.texts(value):
                         _read_env_file(_job_file.path(name, root), env)
@@ -152,19 +154,3 @@ def _read_env_file(path: str, env: dict[str, str]) -> None:
             _env_file.parse(_read(file), env)
     except ValueError as error:
         raise ValueError(f"{path}, {error}") from None
-
-
-def _exported(names: list[str]) -> dict[str, str]:
-    if any("=" in name for name in names):
-        raise ValueError("expected names or patterns; use env to set a value")
-    # Only * is special. fnmatch's expressions don't backtrack exponentially.
-    globs = ("*" if it.lower() == "all" else re.sub(r"[?\[]", r"[\g<0>]", it) for it in names)
-    pattern = "|".join(map(fnmatch.translate, globs))
-    outer = list(JOB_DEFAULTS) if "ARES_JOB_ID" in os.environ else []
-    if outer and "ARES_GPU_SHARE" in os.environ:
-        outer.append("XLA_PYTHON_CLIENT_MEM_FRACTION")
-    return {
-        name: value
-        for name, value in os.environ.items()
-        if name in names or (re.fullmatch(pattern, name) and not HOST_VARIABLES.fullmatch(name) and name not in outer)
-    }

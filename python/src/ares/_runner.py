@@ -22,10 +22,12 @@ RESULT = "ares-result.pickle"
 CALLS = ".ares-calls.pickle"
 
 
-def main(version: str, packed: str | None, directory: str = ".") -> None:
+def main(version: str, prefix: str, packed: str | None, directory: str = ".") -> None:
     own = "{}.{}".format(*sys.version_info)
     if own != version:
         sys.exit(f"the function comes from Python {version}, and {sys.executable} is {own}: name another with python=")
+    if prefix and os.path.realpath(prefix) != os.path.realpath(sys.prefix):
+        sys.exit(f"this node lacks the Python in {prefix}: to use its {sys.executable}, name that with python=")
     work = os.path.join(os.environ["ARES_ATTEMPT_DIR"], "work")
     # A container shows that directory only as the one in which it starts.
     work = work if os.path.isdir(work) else os.getcwd()

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import bisect
 import collections
+import contextlib
 import functools
 import gzip
 import hashlib
+import inspect
 import io
 import os
+import sys
 import tarfile
 import tempfile
 import threading
-import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
-from . import _differences, _git, _named_files
+from . import _code, _differences, _git, _named_files
 from ._errors import AresError, TooLarge
 from ._listing import Listing
 from ._transport import Request, Transport
@@ -32,8 +35,6 @@ START_DIR_PREFIX = "././"
 BUILD_FILES = ("Makefile", "makefile", "GNUmakefile", "Snakefile", "mk", "smk", "ninja", "pyx")
 # Between consecutive archived times. Agents turn it into a microsecond.
 TIME_STEP_S = 1000
-# A loop of submissions must not examine every file each time.
-CHECK_INTERVAL_S = 1.0
 
 
 class Upload:
@@ -55,7 +56,10 @@ class Upload:
         listing = self._select(submission, env_files, policy["upload_files"]) if "upload" in submission else None
         # Taken before the files are read, so that an edit in between counts as a change.
         self._stamps = {path: _stamp(path) for path in listing.sizes if path.is_file()} if listing else {}
-        self._checked = time.monotonic()
+        # The program's own log always changes, and decides no result.
+        self._logs = {path for path in self._stamps if _is_own_output(path)}
+        self._module_specs = _module_specs()
+        self.has_warned = False
         self._archive = tempfile.TemporaryFile()  # noqa: SIM115
         weakref.finalize(self, self._archive.close)
         with gzip.GzipFile("", "wb", 1, self._archive, mtime=0) as packed, tarfile.TarFile(None, "w", packed) as tar:
@@ -63,15 +67,33 @@ class Upload:
                 _pack(tar, listing)
         self._size = self._archive.tell()
 
-    def newly_changed_file(self) -> Path | None:
-        """A packed file that has been changed or deleted since. Once one was returned, always None."""
-        if time.monotonic() - self._checked < CHECK_INTERVAL_S:
-            return None
-        changed = next((path for path, stamp in self._stamps.items() if _stamp(path) != stamp), None)
-        self._checked = time.monotonic()
-        if changed:
-            self._stamps = {}
-        return changed
+    def changed_files(self) -> list[Path]:
+        """The packed files that have been changed or deleted since."""
+        return [path for path, stamp in self._stamps.items() if _stamp(path) != stamp and path not in self._logs]
+
+    def has_reloaded(self, files: Sequence[Path]) -> bool:
+        """Whether this program has imported or reloaded one of these files since."""
+        loaded = (origin for origin, spec in _module_specs().items() if spec is not self._module_specs.get(origin))
+        return any(Path(origin).resolve() in files for origin in loaded)
+
+    @functools.cached_property
+    def content_digest(self) -> str:
+        """Unlike the archive's, it ignores comments in modules, the output of notebooks and the program's log."""
+        digest = hashlib.sha256()
+        with self._lock:
+            self._archive.seek(0)
+            with tarfile.open(fileobj=self._archive, mode="r|gz") as tar:
+                for info in tar:
+                    # The version file changes with each commit.
+                    if info.isdir() or self.root / info.name in self._logs or info.name.endswith(_git.ARCHIVAL_FILE):
+                        continue
+                    file = tar.extractfile(info) if info.isfile() else None
+                    data = file.read() if file else b""
+                    if info.name.endswith(_code.SOURCE_SUFFIXES):
+                        data = _code.essence(info.name, data)
+                    digest.update(repr((info.name, info.mode, info.linkname, len(data))).encode())
+                    digest.update(data)
+        return digest.hexdigest()
 
     def _select(self, submission: Mapping[str, Any], env_files: Sequence[Path], max_files: int) -> Listing:
         if not self.root.is_dir():
@@ -88,9 +110,9 @@ class Upload:
         if start != self.root and start not in sizes:
             raise ValueError(f"the job would start in {start}, which is not part of the upload")
         if not submission.get("workdir"):
-            _named_files.check(listing, start, list(map(str, submission.get("command", []))), "script" in submission)
+            _named_files.check(listing, start, submission)
         self._search_paths = _relocate_search_paths(listing, start, submission.get("env", {}))
-        _differences.warn(listing, start, self._with_search_paths(submission))
+        _differences.check(listing, start, self._with_search_paths(submission))
         commit = _git.commit(listing.repository) if listing.repository else ""
         self._fields = {"upload_directory": "/".join(start.relative_to(self.root).parts), "git_commit": commit}
         return listing
@@ -159,6 +181,21 @@ def _stamp(path: Path) -> tuple[int, int] | None:
     except OSError:
         return None
     return stat.st_size, stat.st_mtime_ns
+
+
+def _is_own_output(path: Path) -> bool:
+    for descriptor in (1, 2):
+        with contextlib.suppress(OSError):
+            if os.path.samestat(os.fstat(descriptor), path.stat()):
+                return True
+    return False
+
+
+def _module_specs() -> dict[str, object]:
+    """By their files. Each import and each reload makes a new one."""
+    # Reading an attribute would load a lazy module.
+    specs = (inspect.getattr_static(module, "__spec__", None) for module in list(sys.modules.values()))
+    return {spec.origin: spec for spec in specs if isinstance(spec, ModuleSpec) and spec.origin}
 
 
 def _ordered_times(listing: Listing) -> list[int]:
