@@ -366,7 +366,7 @@ def private_tmp(lab: Lab) -> None:
         for option in ("--stdout /tmp/log", "--chdir /tmp"):
             refused = ann.attempt(f"ares run --nodelist n1 --retries 0 {option} -- true")
             equal(refused.returncode == 0, False, f"whether a job with {option} succeeds")
-        record = "for f in ck /tmp/ck /dev/shm/ck; do touch $f; ares checkpoint done $f 2>/dev/null; echo $?; done"
+        record = "for f in ck /tmp/ck /dev/shm/ck; do echo >$f; ares checkpoint done $f 2>/dev/null; echo $?; done"
         codes = ann.run(f"ares run --nodelist n1 -- sh -c '{record}'").split()
         equal(codes, ["0", "2", "2"], "the exit codes of recording checkpoints")
         on_node = f"{lab.on('n1')} find /tmp /dev/shm {DISK} -name 'mine*'"

@@ -63,13 +63,12 @@ fn limits(cluster: &Cluster) {
     assert_eq!(attempt["cause"], "OUT_OF_MEMORY");
     assert!(attempt["peak_mem_mib"].as_u64() >= Some(64), "{attempt}");
     let recovers = cluster.submit(&["--mem", "64MiB"], &format!("{much} || echo smaller"));
-    let killed = "a process of rank 0 was killed for lack of memory";
-    cluster.ares(&["wait", &recovers]).ok().says(&["SUCCEEDED", killed, "--mem 128MiB gives it more"]);
-    cluster.ares(&["show", &recovers]).ok().shows(&[" MiB of memory in a rank, which is the --mem limit, ", killed]);
-    cluster.ares(&["why", &recovers]).ok().shows(&["SUCCEEDED", killed]);
-    cluster.ares(&["history", "--state", "succeeded"]).ok().shows(&[killed]);
+    let successor = cluster.submit(&["--after", &format!("afterok:{recovers}")], "true");
+    cluster.ares(&["wait", &recovers]).code(137).says(&expected);
+    cluster.until_state(&successor, "SKIPPED");
     assert_eq!(cluster.json(&["show", &recovers])["attempts"][0]["oom_killed_rank"], 0);
-    shell(cluster, &["--quiet", "--mem", "64MiB"], &format!("{much}; true")).ok().says(&[killed]);
+    let second_rank = format!("[ $RANK = 0 ] || {much}; true");
+    shell(cluster, &["--quiet", "--ranks-per-node", "2", "--mem", "64MiB"], &second_rank).code(137);
 }
 
 fn jobs_that_cannot_be_launched(cluster: &Cluster) {

@@ -328,6 +328,15 @@ fn a_job_finds_a_program_below_the_home_that_the_user_has_on_the_node() {
     assert_eq!(run_tool(&[]).ok().out, "node\n");
     assert_eq!(run_tool(&["--upload"]).ok().out, "node\n");
     run_tool(&["--export", "none"]).code(1).says(&["--export PATH"]);
+
+    fs::rename(cluster.path("node/.local/bin/own-tool"), cluster.path("node/.local/bin/basename")).unwrap();
+    for (path, expected) in
+        [("OWN:/usr/bin", "node\n"), ("/no/bin:OWN:/usr/bin", "node\n"), ("/usr/bin:OWN", "system\n")]
+    {
+        let mut command = cluster.command(&["run", "--", "basename", "/no/system"]);
+        command.env("HOME", &laptop).env("PATH", path.replace("OWN", &format!("{}/.local/bin", laptop.display())));
+        assert_eq!(run(command).ok().out, expected, "{path}");
+    }
 }
 
 #[test]

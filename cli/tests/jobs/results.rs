@@ -1,5 +1,6 @@
 //! `--input`: a job reads the results of other jobs, wherever they ran.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use serde_json::json;
@@ -13,7 +14,8 @@ fn inputs_are_copied_across_nodes_only_for_authorized_users() {
         cluster.agent(node, &["--run-as", &account()]);
     }
     cluster.until_ready(2);
-    let produce = "mkdir -p out/env; echo $RANK | tee out/both out/shard$RANK model other out/env/pyvenv.cfg
+    let produce =
+        "mkdir -p out/env; echo $RANK | tee out/shard$RANK other out/env/pyvenv.cfg; echo 0 | tee out/both model
         [ $RANK = 1 ] || touch -d yesterday out/both model";
     let source = cluster.submit(&["--hold", "--nodes=2"], produce);
     let consume = r#"echo $(find . -type f | sort) $(cat model out/*); echo changed >model"#;
@@ -34,7 +36,9 @@ fn inputs_are_copied_across_nodes_only_for_authorized_users() {
         let log = cluster.ares(&["logs", job, "-r", rank]).ok().out;
         assert_eq!(log, "./model ./out/both ./out/shard0 ./out/shard1 0 0 0 1\n");
     }
-    assert_eq!(cluster.json(&["fetch", &source]).as_array().unwrap().len(), 5);
+    let listed = cluster.json(&["fetch", &source]);
+    let paths: BTreeSet<_> = listed.as_array().unwrap().iter().map(|file| file["path"].as_str()).collect();
+    assert_eq!(paths.len(), 5, "{listed}");
     let results = cluster.json(&["fetch", &reader]);
     assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["model"]);
     cluster.ares(&["wait", &single]).ok();
@@ -126,6 +130,37 @@ fn listed_members_read_each_others_jobs_but_not_their_variables_and_change_nothi
     by(&bob, &["fetch", &job]).code(4);
     by(&bob, &["release", &late]).ok();
     cluster.until_state(blocked.trim(), "FAILED");
+}
+
+#[test]
+fn different_files_with_one_path_fail_the_job_that_reads_them() {
+    let mut cluster = Cluster::start();
+    ["n1", "n2"].iter().for_each(|node| cluster.agent(node, &[]));
+    cluster.until_ready(2);
+    let write = |word: &str| format!("mkdir out; echo {word} >out/model; echo equal >out/config");
+    let one = cluster.submit(&[], &write("one"));
+    let two = cluster.submit(&[], &write("two"));
+    let gang = cluster.submit(&["--nodes=2"], &write("$RANK"));
+    fs::create_dir_all(cluster.path("project/out")).unwrap();
+    fs::write(cluster.path("project/out/model"), "one\n").unwrap();
+    let input = |job: &str, path: &str| format!("--input={job}:{path}");
+    let upload = "--upload=project".to_owned();
+    for (options, named) in [
+        (vec![input(&one, "out/config"), input(&two, "out/config"), input(&gang, "out/config")], None),
+        (vec![upload.clone(), input(&one, "out"), input(&one, ".")], None),
+        (vec![input(&one, "out"), input(&two, "out/model")], Some(format!("input {one}:out;"))),
+        (vec![upload, input(&two, ".")], Some("the upload".to_owned())),
+        (vec![input(&gang, "out")], Some(format!("nodes of job {gang}"))),
+        (vec![input(&gang, "out/model")], Some(format!("nodes of job {gang}"))),
+    ] {
+        let mut submit = cluster.command(&["submit"]);
+        submit.args(options).args(["--", "grep", "-x", "equal", "out/config"]);
+        let waited = cluster.ares(&["wait", run(submit).ok().out.trim()]);
+        match named {
+            None => waited.ok(),
+            Some(other) => waited.code(1).says(&["out/model", &other]),
+        };
+    }
 }
 
 #[test]

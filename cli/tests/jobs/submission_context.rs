@@ -20,6 +20,7 @@ fn a_job_starts_with_the_expected_directory_and_environment() {
     directories(&cluster, &here);
     settings(&cluster, &here);
     environments(&cluster);
+    missing_on_the_nodes(&cluster);
     request_ids(&cluster);
     gpus_of_a_process(&cluster);
     checkpoints(&cluster);
@@ -111,6 +112,29 @@ fn environments(cluster: &Cluster) {
     cluster.ares(&["submit", "--export", "A=1", "--", "true"]).refused(2, &["To set a variable, use --env A=1"]);
 }
 
+/// Each job is released once its directory or environment is gone, as if it came from a laptop.
+fn missing_on_the_nodes(cluster: &Cluster) {
+    let gone = cluster.path("laptop");
+    let root = gone.display().to_string();
+    let path = format!("{root}/bin:/usr/bin:/bin");
+    let exit_code = |options: &[&str], env: &[(&str, &str)], command: &[&str]| {
+        fs::create_dir_all(gone.join("bin")).expect("a directory");
+        let job = in_dir(cluster, &gone, &[&["submit", "--hold"], options, &["--"], command].concat(), env).ok().out;
+        fs::remove_dir_all(&gone).expect("it is ours");
+        cluster.ares(&["release", job.trim()]).ok();
+        cluster.ares(&["wait", job.trim()]).code
+    };
+    let work = ["sh", "-c", "echo done >result"];
+    let here = [("ARES_START", "here")];
+    let venv = [("VIRTUAL_ENV", &*root), ("PATH", &*path)];
+    let conda = [("CONDA_PREFIX", &*root), ("PATH", &*path)];
+    for env in [&here[..], &venv, &conda] {
+        assert_eq!([exit_code(&[], env, &work), exit_code(&[], env, &["hostname"])], [1, 0], "{env:?}");
+    }
+    assert_eq!([exit_code(&["--export=all"], &venv, &work), exit_code(&["--export=none"], &venv, &work)], [1, 0]);
+    assert_eq!(exit_code(&[], &[], &work), 0, "it names no local file");
+}
+
 /// Request IDs are per user, and those of release 0.1.0 are still recognized.
 fn request_ids(cluster: &Cluster) {
     let submit = |user: &str, id: &str| {
@@ -147,12 +171,21 @@ fn gpus_of_a_process(cluster: &Cluster) {
 fn checkpoints(cluster: &Cluster) {
     let ares = env!("CARGO_BIN_EXE_ares");
     let job = |script: &str| cluster.ares(&["run", "--", "sh", "-c", script]);
-    let saved = job(&format!(": >ck.pt; '{ares}' checkpoint done ck.pt")).ok();
+    let saved = job(&format!("echo saved >ck.pt; '{ares}' checkpoint done ck.pt")).ok();
     assert!(!saved.out.contains("not saved") && !saved.out.contains("not copied"), "{}", saved.out);
     let shared = cluster.path("ck.pt");
     std::fs::write(&shared, "weights").expect("a file");
     let quiet = job(&format!("'{ares}' checkpoint done --wait '{}'", shared.display())).ok();
     assert_eq!(quiet.out, "");
+    fs::create_dir(cluster.path("empty")).expect("a directory");
+    for (save, path, code) in [
+        (": >ck.pt", "ck.pt", 3),
+        ("mkdir -p out/1", "out", 3),
+        ("true", &cluster.path("empty").display().to_string(), 3),
+        ("true", "$ARES_ATTEMPT_DIR", 1),
+    ] {
+        job(&format!("{save}; '{ares}' checkpoint done \"{path}\"")).code(code);
+    }
     job(&format!("'{ares}' checkpoint done missing.pt"))
         .code(3)
         .shows(&["ares: /", "/missing.pt does not exist: no checkpoint"]);

@@ -73,8 +73,6 @@ fn sweep_tasks_can_be_sorted_by_result_to_fetch_the_best_ones_files() {
     cluster.until_state(&some, "SUCCEEDED");
     assert_eq!(cluster.ares(&["logs", &some]).ok().out, "./0/out/log:3\n./2/out/log:2\n");
     assert_eq!(cluster.json(&["fetch", &some]), json!([]), "inputs are no results");
-    let overlapping = ["submit", "--hold", "--input=tune_0:out", "--input=tune_1:out/log", "--", "true"];
-    cluster.ares(&overlapping).ok().says(&["Warning: --input tune_1:out/log"]);
 
     // The new reader takes one task from the new array, and the others from the old one.
     cluster.until_state(&reader, "SKIPPED");
@@ -157,8 +155,7 @@ fn error_hints_depend_on_how_the_job_was_submitted() {
     // A command that names a local file runs in that directory.
     fs::write(cluster.path("train.sh"), "echo >model").unwrap();
     cluster.ares(&["run", "--name=local", "--", "sh", "train.sh"]).ok();
-    cluster.ares(&["run", "--input=local:model", "--", "true"]).code(1).says(&["omit --input"]);
-    cluster.ares(&["why", "last"]).ok().shows(&["omit --input"]);
+    cluster.ares(&["run", "--input=local:model", "--", "true"]).refused(2, &["read its files there"]);
     cluster.ares(&["fetch", "local", "model"]).refused(3, &["ares cli "]);
 }
 

@@ -68,14 +68,13 @@ async fn output_is_redirected_to_the_requested_files() {
     let attached = Attached { stdout: "/proc/none/x".into(), stderr: format!("{home}/err"), ..Default::default() };
     leader.set_body(body(613, &says, attached));
     leader.grant("gpu1", lease(613), &[]);
-    leader.exits(613).await;
-    let log = site.log(613, 0);
-    assert!(
-        log.starts_with("ares: its stdout stays in this log, since /proc/none/x can't be written on gpu1: "),
-        "{log}"
-    );
-    assert!(log.ends_with(&format!("\nares: its stderr is in {home}/err\nout\n")), "{log}");
-    assert_eq!(std::fs::read_to_string(format!("{home}/err")).unwrap(), "err\n");
+    let failed = leader.failure(613).await;
+    assert!(failed.in_vain && !failed.node_fault && failed.why.contains("/proc/none/x"), "{failed:?}");
+
+    leader.set_body(body(619, &says, Attached { stdout: "/dev/full".into(), ..Default::default() }));
+    leader.grant("gpu1", lease(619), &[]);
+    assert_eq!(leader.exits(619).await[0].exit.as_ref().unwrap().code, 1);
+    assert!(site.log(619, 0).contains("out\n"), "the log has what the file lacks");
 }
 
 async fn a_job_cannot_truncate_its_output_files() {

@@ -52,7 +52,7 @@ async fn ends_alone(leader: &Leader, site: &TestNode, tokens: [u64; 3]) {
     let script = format!("python3 -c \"{MUCH}\" || echo smaller; echo end");
     leader.grant("n1", DesiredLease { mem_limit_mib: 64, ..lease(recovers) }, &["sh", "-c", &script]);
     let used = consumed(leader, recovers).await;
-    assert!(used.starved_rank.is_none() && used.peak_mem_mib >= 64, "{used:?}");
+    assert!(used.starved_rank == Some(0) && used.peak_mem_mib >= 64, "{used:?}");
     assert_eq!(used.oom_killed_rank, Some(0));
     assert_eq!(leader.exits(recovers).await[0].exit, Some(Exit::default()));
     let log = site.log(recovers, 0);

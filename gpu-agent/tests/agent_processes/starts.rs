@@ -14,8 +14,8 @@ use crate::test_node::{AWAIT_RELEASE, TestNode, follow, is_alive, is_root, signa
 use crate::tests;
 
 tests![
-    a_job_starts_in_its_submit_directory_if_the_node_has_it,
-    a_job_uses_the_submitters_virtual_environment_if_the_node_has_it,
+    a_job_starts_in_its_submit_directory_or_fails,
+    a_job_uses_the_submitters_virtual_environment_or_fails,
     client_input_is_requested_only_when_the_job_reads_stdin,
     stdin_closes_when_a_client_that_cannot_resume_disconnects,
     large_stdin_input_reaches_the_job_intact,
@@ -35,7 +35,7 @@ fn inode(dir: &Path) -> u64 {
     std::fs::metadata(dir).unwrap().ino()
 }
 
-async fn a_job_starts_in_its_submit_directory_if_the_node_has_it() {
+async fn a_job_starts_in_its_submit_directory_or_fails() {
     let leader = Leader::start().await;
     let mut site = TestNode::with("gpu1", if is_root() { &["as=nobody"] } else { &[] });
     site.start(&leader.addr);
@@ -47,7 +47,6 @@ async fn a_job_starts_in_its_submit_directory_if_the_node_has_it() {
         std::fs::create_dir(dir).unwrap();
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(mode)).unwrap();
     }
-    let work = |token: u64| site.dir.path().canonicalize().unwrap().join(format!("attempts/{token}/work"));
     let cases = [
         (201, &open, inode(&open), None),
         (202, &open, inode(&open) + 1, Some("is not the directory that the job was submitted from")),
@@ -62,23 +61,18 @@ async fn a_job_starts_in_its_submit_directory_if_the_node_has_it() {
         let cwd_text = cwd.display().to_string();
         leader.set_body(v1::JobBody { cwd: cwd_text.clone(), cwd_inode, ..body(token, "pwd; exit 3") });
         leader.grant("gpu1", DesiredLease { ranks: 2, world_size: 2, ..lease(token) }, &[]);
-        assert_eq!(leader.exits(token).await[0].exit.as_ref().unwrap().code, 3);
-        let log = site.log(token, 0);
         let Some(why) = why else {
-            assert_eq!(log, format!("{cwd_text}\n"));
+            assert_eq!(leader.exits(token).await[0].exit.as_ref().unwrap().code, 3);
+            assert_eq!(site.log(token, 0), format!("{cwd_text}\n"));
             continue;
         };
-        let (notice, rest) = log.split_once('\n').unwrap();
-        let work = work(token);
-        assert!(notice.starts_with(&format!("ares: started in {}, since ", work.display())), "{notice}");
-        assert!(notice.contains(why) && notice.contains(&cwd_text) && notice.contains("gpu1"), "{notice}");
-        assert!(notice.ends_with("; use -D to choose the directory"), "{notice}");
-        assert_eq!(rest, format!("{}\n", work.display()));
-        assert_eq!(site.log(token, 1), rest, "it is said once on a machine");
+        let failed = leader.failure(token).await;
+        assert!(failed.in_vain && !failed.node_fault, "{failed:?}");
+        assert!([why, &cwd_text, "gpu1", "--upload"].iter().all(|part| failed.why.contains(part)), "{failed:?}");
     }
 }
 
-async fn a_job_uses_the_submitters_virtual_environment_if_the_node_has_it() {
+async fn a_job_uses_the_submitters_virtual_environment_or_fails() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("gpu1");
     site.start(&leader.addr);
@@ -96,10 +90,13 @@ async fn a_job_uses_the_submitters_virtual_environment_if_the_node_has_it() {
     leader.grant("gpu1", lease(211), &[]);
     leader.exits(211).await;
     assert_eq!(site.log(211, 0), format!("trained in {}\n", venv.path().display()));
-    leader.set_body(v1::JobBody { env: env(Path::new("/no/venv")), ..body(212, "echo \"<$VIRTUAL_ENV>\"") });
-    leader.grant("gpu1", lease(212), &[]);
-    leader.exits(212).await;
-    assert_eq!(site.log(212, 0), "ares: the environment /no/venv is not on gpu1: the job runs without it\n<>\n");
+    std::os::unix::fs::symlink("/no/python3", bin.join("python3")).unwrap();
+    for (token, dir) in [(212, Path::new("/no/venv")), (213, venv.path())] {
+        leader.set_body(v1::JobBody { env: env(dir), ..body(token, "python3 -V") });
+        leader.grant("gpu1", lease(token), &[]);
+        let failed = leader.failure(token).await;
+        assert!(failed.in_vain && !failed.node_fault && failed.why.contains(dir.to_str().unwrap()), "{failed:?}");
+    }
 }
 
 struct Client {

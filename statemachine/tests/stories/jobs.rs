@@ -190,6 +190,23 @@ fn an_oom_killed_job_is_retried_only_after_a_checkpoint_or_on_request() {
 }
 
 #[test]
+fn an_attempt_that_lost_a_process_for_lack_of_memory_fails_from_level_7() {
+    for (level, starved, expected) in [(6, Some(0), "SUCCEEDED"), (7, Some(0), "FAILED"), (7, None, "RETRYING")] {
+        let mut world = World { level, ..World::new() };
+        let (node, _) = world.register(new_node("n1", 1, 1));
+        let mut submission = one_gpu();
+        submission.spec.retry.max = 3;
+        let id = world.submit(submission);
+        let token = world.place(id, &[node]).unwrap();
+        // Without a starved rank, it was the node that ran out.
+        let consumed = Consumption { starved, oom_killed: Some(0), ..Consumption::default() };
+        let item = ReportItem { token, what: ended(0, 1, 0), began_ms: 0, consumed };
+        world.report_item(node, world.epoch(node), item).unwrap();
+        assert_eq!(world.shown(id), expected);
+    }
+}
+
+#[test]
 fn an_ended_job_is_archived_after_the_linger_time_and_stays_queryable() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 1));

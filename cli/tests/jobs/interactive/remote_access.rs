@@ -112,6 +112,67 @@ fn port_forwarding_reaches_only_the_jobs_own_listener() {
     cluster.ares(&["forward", &job, "0:80"]).refused(5, &["has ended"]);
 }
 
+const BULK_BYTES: usize = 4_000_000;
+const SMALL_MESSAGES: usize = 30_000;
+
+/// A job that serves one connection as `peer`, and a paused connection to it.
+fn connect_to(cluster: &Cluster, serve: &str) -> (String, Forward, TcpStream) {
+    let script = format!(
+        r#"exec python3 -uc '
+import os, socket, time
+server = socket.create_server(("127.0.0.1", 0))
+print(server.getsockname()[1])
+peer = server.accept()[0]
+peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+{serve}'"#
+    );
+    let job = cluster.submit(&["--retries=0"], &script);
+    let port = port_of(cluster, &job);
+    let forward = Forward::start(cluster.command(&["forward", &job, &format!("0:{port}")]));
+    let socket = TcpStream::connect(&forward.address).unwrap();
+    socket.set_read_timeout(Some(SOON)).unwrap();
+    (job, forward, socket)
+}
+
+#[test]
+fn a_forward_delivers_all_data_to_a_paused_reader_even_after_the_job_has_ended() {
+    let mut cluster = Cluster::start();
+    cluster.agent("node", &[]);
+    // The bulk fills the sockets' buffers, so that the small messages stay unread in the tunnel.
+    let serve = format!(
+        r#"peer.sendall(bytes({BULK_BYTES}))
+for _ in range({SMALL_MESSAGES}): peer.sendall(b"x"); time.sleep(0.0003)"#
+    );
+    let (job, mut forward, mut socket) = connect_to(&cluster, &serve);
+    cluster.ares(&["wait", &job]).ok();
+    let mut notice = String::new();
+    BufReader::new(forward.child.stderr.as_mut().unwrap()).read_line(&mut notice).unwrap();
+    assert_eq!(socket.read_to_end(&mut Vec::new()).unwrap(), BULK_BYTES + SMALL_MESSAGES, "{notice}");
+    cluster.until("the forward ends", |_| forward.child.try_wait().unwrap().is_some_and(|status| status.success()));
+}
+
+#[test]
+fn a_broken_forward_resets_the_connection_at_both_ends() {
+    let mut cluster = Cluster::start();
+    cluster.agent("node", &[]);
+    let serve = r#"peer.sendall(b"x")
+try: peer.recv(1); exit(1)
+except ConnectionResetError: pass"#;
+    let assert_reset = |mut socket: TcpStream| {
+        assert_eq!(socket.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    };
+    let (job, forward, mut socket) = connect_to(&cluster, serve);
+    socket.read_exact(&mut [0]).unwrap();
+    drop(forward);
+    assert_reset(socket);
+    cluster.ares(&["wait", &job]).ok();
+
+    let (_, _forward, mut socket) = connect_to(&cluster, serve);
+    socket.read_exact(&mut [0]).unwrap();
+    cluster.kill_agent("node");
+    assert_reset(socket);
+}
+
 #[test]
 fn a_forward_and_logs_follow_a_service_until_it_is_removed() {
     if !installed(&["curl"]) {

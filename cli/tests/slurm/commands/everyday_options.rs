@@ -14,16 +14,28 @@ fn everyday_options_behave_as_in_slurm() {
     cancellations(&site);
     pending_jobs(&site);
     unwritable_output(&site);
+    steps_that_run_out_of_memory(&site);
     requeue_on_exit(&site);
     waiting_for_a_drained_node(&site);
 }
 
 fn unwritable_output(site: &Site) {
-    let job = site.batch(&["-W", "-o", "/proc/none/out", "--wrap=true"]);
-    for command in ["why", "show"] {
-        site.cluster.ares(&[command, &job]).ok().shows(&["Warning    /proc/none/out "]);
-    }
+    let job = site.batch(&["-o", "/proc/none/out", "--wrap=true"]);
+    site.cluster.ares(&["wait", &job]).code(1).says(&["/proc/none/out"]);
     site.run(&["srun", "-o", "/proc/none/step", "true"]).code(1).says(&["/proc/none/step"]);
+}
+
+/// The second node reports its loss only after the script has exited with 0.
+fn steps_that_run_out_of_memory(site: &Site) {
+    for node in 0..2 {
+        let task = format!(
+            "[ $SLURM_NODEID != {node} ] || python3 -c \"import time; x = b'x' * (300 << 20); time.sleep(60)\""
+        );
+        fs::write(site.here.join("greedy.sh"), task).expect("a file");
+        let job = site.batch(&["-N2", "--mem=150M", "--wrap=srun sh greedy.sh; true"]);
+        site.cluster.ares(&["wait", &job]).code(137);
+        assert_eq!(site.recorded(&job, "State"), "OUT_OF_MEMORY");
+    }
 }
 
 fn requeue_on_exit(site: &Site) {
