@@ -5,6 +5,7 @@ mod checkpoints;
 mod containers;
 mod control;
 mod fence;
+mod intent;
 pub mod interactive;
 mod node_files;
 mod persist;

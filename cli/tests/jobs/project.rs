@@ -15,7 +15,6 @@ fn project_file_defaults_apply_to_jobs_submitted_from_the_project() {
     let root = cluster.path("project").canonicalize().expect("the directory exists");
     python_script_imports_its_neighbour(&cluster, &root);
     torchrun_gets_defaults(&cluster, &root);
-    sweeps_warn_about_lost_input(&cluster, &root);
     resubmit_takes_options(&cluster, &root);
     defaults_apply_below_the_project(&cluster, &root);
     uploads_last_until_replaced(&cluster, &root);
@@ -46,15 +45,6 @@ fn torchrun_gets_defaults(cluster: &Cluster, root: &Path) {
     assert_eq!(run("--standalone", "run -N 2 -- sh train.sh").out, "//0\n");
 }
 
-fn sweeps_warn_about_lost_input(cluster: &Cluster, root: &Path) {
-    write(root, "grid.csv", "model,lr\nsmall,0.1\n");
-    write(root, "grid.json", r#"[{"amp": true}, {"amp": false}]"#);
-    for (option, warning) in [("--each-line=grid.csv", "does not parse CSV"), ("--from-json=grid.json", "omits --amp")]
-    {
-        in_dir(cluster, root, &["submit", "--dry-run", option, "--", "true"], &[]).ok().says(&[warning]);
-    }
-}
-
 fn resubmit_takes_options(cluster: &Cluster, root: &Path) {
     let finished = |line: &str| {
         let id = in_dir(cluster, root, &words(line), &[]).ok().out.trim_end().to_owned();
@@ -74,7 +64,9 @@ fn resubmit_takes_options(cluster: &Cluster, root: &Path) {
 fn defaults_apply_below_the_project(cluster: &Cluster, root: &Path) {
     let src = root.join("src");
     let run = |options: &str| {
-        let args = [words(options), vec!["--", "sh", "-c", "echo $ARES_GPUS,$HF_TOKEN,$OTHER,$A,$B; pwd"]].concat();
+        // A variable that the script reads by `$` would be passed anyway.
+        let script = "echo $ARES_GPUS,$(printenv HF_TOKEN),$(printenv OTHER),$A,$B; pwd";
+        let args = [words(options), vec!["--", "sh", "-c", script]].concat();
         in_dir(cluster, &src, &args, &[("HF_TOKEN", "hf_secret"), ("OTHER", "other")]).ok()
     };
     run("submit --dry-run").says(&["will not get your ", "Run ares init"]);
