@@ -15,11 +15,9 @@ use proto::{Client, v1};
 use tonic::{Code, Status};
 
 use super::log_stream::{copy, is_live};
-use super::output_location::{AGENT_TIMEOUT, own_permit};
 use super::printer::Printer;
-use super::source::{OutputSelector, Source, find_node, in_time};
+use super::source::{OutputSelector, Source, in_time};
 use crate::array::label;
-use crate::connect::calls;
 use crate::connect::follow::Follower;
 use crate::exit::{Failure, NOT_FOUND};
 use crate::messages::output_files::{count, file_patterns};
@@ -81,30 +79,6 @@ async fn begin_of(client: &Client, address: &str, request: v1::ReadLogRequest) -
     let mut chunks = in_time(client, agent.read_log(request)).await?.into_inner();
     let first = in_time(client, chunks.message()).await?;
     Ok(first.filter(|chunk| chunk.offset == 0).map(|chunk| chunk.data.to_vec()).unwrap_or_default())
-}
-
-/// The node's notices about output files that it could not open, for a user who looks for them in vain. Empty if the
-/// node does not answer in time.
-pub async fn unwritable_files(client: &Client, job: &v1::Job) -> Vec<String> {
-    let Some(files) = file_patterns(job) else { return Vec::new() };
-    let read = async {
-        let permit = own_permit(client, job).await;
-        if client.is_encrypted() && permit.is_none() {
-            return None;
-        }
-        let (token, node) = match job.parts.first() {
-            Some(part) => (job.token, &part.node),
-            None => job.attempts.last().and_then(|last| Some((last.token, last.nodes.first()?)))?,
-        };
-        let nodes = client.list_nodes(calls::named([node])).await.ok()?.nodes;
-        let address = find_node(nodes, node)?.address;
-        begin_of(client, &address, v1::ReadLogRequest { token, permit, ..Default::default() }).await.ok()
-    };
-    let log = tokio::time::timeout(AGENT_TIMEOUT, read).await.ok().flatten().unwrap_or_default();
-    let log = String::from_utf8_lossy(&log);
-    let failures =
-        log.lines().take(count(files)).filter_map(|line| Some(line.split_once(" stays in this log, since ")?.1));
-    failures.map(|failure| format!("{failure}; ares logs {} has that output instead", label(job))).collect()
 }
 
 /// When following, waits until the log has begun. Errors are reported when the log itself is read.

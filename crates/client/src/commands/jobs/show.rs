@@ -8,7 +8,6 @@ use proto::v1;
 use vocabulary::Verdict;
 use vocabulary::text::memory;
 
-use crate::agents::output_files::unwritable_files;
 use crate::agents::output_location::{AGENT_TIMEOUT, locate_output};
 use crate::agents::srun_steps::{SrunStep, SrunSteps};
 use crate::agents::usage::{self, NodeUsage, measure};
@@ -121,7 +120,6 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 more.push(("  so far", "the array is still running: tasks that end later are not included".to_owned()));
             }
             more.extend(output.iter().map(|output| ("Output", output.to_string())));
-            more.extend(unwritable_files(&client, &job).await.into_iter().map(|detail| ("Warning", detail)));
             more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|detail| ("Killed", detail)));
             more.extend(draining::drain_notice(&client, &job).await.map(|detail| ("Draining", detail)));
         }
