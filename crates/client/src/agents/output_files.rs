@@ -17,7 +17,6 @@ use tonic::{Code, Status};
 use super::log_stream::{copy, is_live};
 use super::printer::Printer;
 use super::source::{OutputSelector, Source, in_time};
-use crate::array::label;
 use crate::connect::follow::Follower;
 use crate::exit::{Failure, NOT_FOUND};
 use crate::messages::output_files::{count, file_patterns};
