@@ -290,7 +290,8 @@ def python_executor(lab: Lab) -> None:
     ann = python_project(lab, "executor")
     equal(ann.run("python3 pool_client.py --broken"), "ValueError('three')", "the exception")
     # Only the call that failed ran the repaired code.
-    equal(json.loads(ann.run("python3 pool_client.py")), [[x * x, x != 3, 1] for x in range(4)], "the results")
+    results = json.loads(ann.run("python3 pool_client.py --resume"))
+    equal(results, [[x * x, x != 3, 1] for x in range(4)], "the results")
 
 
 @JOURNEY.step

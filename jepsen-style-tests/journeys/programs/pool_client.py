@@ -1,4 +1,4 @@
-"""Maps a function under a key, and prints the results. With --broken, the last call fails."""
+"""Maps a function under a key, and prints the results. With --broken, the last call fails; --resume keeps the others."""
 
 import json
 import os
@@ -15,7 +15,7 @@ def square(x: int) -> tuple[int, bool, int]:
     return x * x, IS_BROKEN, len(os.environ["CUDA_VISIBLE_DEVICES"].split(","))
 
 
-with Executor(gpus=1, key="squares") as pool:
+with Executor(gpus=1, key="squares", resume="--resume" in sys.argv) as pool:
     try:
         print(json.dumps(list(pool.map(square, range(4)))))
     except ValueError as error:
