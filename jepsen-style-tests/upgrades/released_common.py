@@ -33,6 +33,8 @@ TIMEOUT_SECONDS = 180
 HTTP_METHODS = {"get", "put", "post", "delete", "options", "head", "patch", "trace"}
 # Released request patterns, each with a successor that accepts all the same strings.
 WIDER_PATTERNS = [("^[a-z0-9._-]+$", "^[a-zA-Z0-9._@-]+$")]
+# Released fields of a job that were removed on purpose. The changelog has the upgrade step of each.
+REMOVED_FIELDS = {"container_env"}
 # JSON Schema keywords, each with the function that picks the wider of two bounds.
 BOUNDS = {"minimum": min, "minLength": min, "minItems": min, "maximum": max, "maxLength": max, "maxItems": max}
 # Fair-share values, which change while jobs run.
@@ -222,11 +224,15 @@ def expect_keys(subject: str, expected: object, actual: object) -> None:
             raise Failure(f"{subject}: {key} is {sorted(current[key])}, expected {sorted(types)}")
 
 
-def check_http(cluster: StoredCluster, fixtures: Path, successors: dict[str, str] | None = None) -> None:
-    """`successors` maps recorded paths to those to request instead."""
+def check_http(
+    cluster: StoredCluster, fixtures: Path, successors: dict[str, str] | None = None, silent_nodes: Iterable[str] = ()
+) -> None:
+    """`successors` maps recorded paths to those to request instead. `silent_nodes` have no agent to measure them."""
     for response in json_documents(read_fixture(fixtures / "http.jsonl")):
         path, body = response["path"], response["body"]
         path = (successors or {}).get(path, path)
+        if path in (f"/v1/nodes/{node}" for node in silent_nodes):
+            body = without(body, "measured")
         # By default, these reports cover only the last 30 days.
         if path in ("/v1/report/usage", "/v1/report/efficiency"):
             path += f"?since={body['since'][:7]}-01"
@@ -312,14 +318,15 @@ def openapi_contract(document: Any) -> dict[str, Any]:
 
 
 def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
-    """Additions and wider request bounds are compatible. Any other difference is a break."""
+    """Additions and wider request bounds are compatible. Any other difference is a break, unless it is listed."""
     contract = openapi_contract(current)
     for at, old in sorted(openapi_contract(released).items()):
         new, wider = contract.get(at), BOUNDS.get(at.split()[-1])
         is_widened = (old, new) in WIDER_PATTERNS or (wider is not None and new is not None and wider(old, new) == new)
         # Release 0.2.0 has no schema for downloads.
         is_download = at.endswith("octet-stream type") and new == ["string"]
-        if new != old and not is_widened and not is_download:
+        is_removed = new is None and not REMOVED_FIELDS.isdisjoint(re.split("[. ]", at))
+        if new != old and not (is_widened or is_download or is_removed):
             yield f"OpenAPI: {at} is {'missing' if new is None else new}, expected {old}"
 
 

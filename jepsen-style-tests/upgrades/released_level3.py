@@ -96,8 +96,9 @@ def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
         check_keyspace(cluster, fixtures / "cluster-keyspace.jsonl.xz", rewritten=[WARNED_LEASE])
         check_openapi(cluster, fixtures)
         cluster.resume_agent("n1")
-        for check in (check_jobs, check_site, check_slurm, check_http, check_metrics, check_stored_attempts):
+        for check in (check_jobs, check_site, check_slurm, check_metrics, check_stored_attempts):
             cluster.eventually(partial(check, cluster, fixtures))
+        cluster.eventually(partial(check_http, cluster, fixtures, silent_nodes=["n2"]))
         print("The level 3 cluster has its jobs, policies, reports, output, HTTP keys and metrics.")
 
         # The attempts on n2 did not survive the simulated reboot.

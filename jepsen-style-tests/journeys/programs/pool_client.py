@@ -1,4 +1,4 @@
-"""Maps a function under a key, and prints the results. With --broken, the last call fails; --resume keeps the others."""
+"""Maps a function under a key, and prints the results. With --broken, the last call fails; --resume repeats it."""
 
 import json
 import os
