@@ -12,7 +12,9 @@ from typing import Any
 # No pattern exports these: they would be wrong on a node.
 HOST_VARIABLES = re.compile("ARES_.*|HOME|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|HOSTNAME|TMPDIR|TERM|SSH_AUTH_SOCK")
 TORCHRUN_VARIABLES = ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT")
-JOB_DEFAULTS = (*TORCHRUN_VARIABLES, "PET_RDZV_CONF", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT")
+RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")
+# Within a job, these belong to that job.
+JOB_DEFAULTS = (*RANK_VARIABLES, *TORCHRUN_VARIABLES, "PET_RDZV_CONF", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT")
 # Variables that hold the root of an activated environment.
 ROOTS = ("VIRTUAL_ENV", "CONDA_PREFIX")
 # Directories that the agent puts before PATH. The job fails on a node that lacks them.

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from . import _environment
+from ._environment import RANK_VARIABLES
 from ._scripts import Scripts, read_by_shell
 
-RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")
 # The node or Ares has the right value for these, or they belong to the caller's session.
 PROVIDED = re.compile(
     "PATH|LANG|TZ|SSL_CERT_FILE|(LD_)?LIBRARY_PATH|LD_PRELOAD|CPATH|PKG_CONFIG_PATH|SLURM.*"
