@@ -15,12 +15,12 @@ class Fields(TypedDict, total=False):
     checkpoint_signal: int
     clusters: Sequence[str]
     constraint: str
-    container_env: Mapping[str, str]
     cores_per_rank: int
     data_mib: Mapping[str, int]
     devices: Mapping[str, int]
     env: Mapping[str, str]
     exclude: Sequence[str]
+    exported: Sequence[str]
     git_commit: str
     gpu_ids: str
     gpu_mem_mib: int
