@@ -81,7 +81,7 @@ fn defaults_apply_below_the_project(cluster: &Cluster, root: &Path) {
     overridden.shows(&["2,hf_secret,other,flag,own\n"]);
     run("run --export none").shows(&["1,,,dotenv,project\n"]);
     run("run --no-project").shows(&["0,,,,\n"]);
-    in_dir(cluster, &src, &words("submit --dry-run -N 2"), &[]).refused(2, &["--gpus-per-node"]);
+    in_dir(cluster, &src, &words("submit --dry-run -N 2"), &[]).code(2).says(&["--gpus-per-node"]);
     run("submit --dry-run -N 2 --gpus-per-node 0");
 
     let id = run("submit --hold").out.trim_end().to_owned();

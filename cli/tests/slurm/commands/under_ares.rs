@@ -7,7 +7,7 @@ use crate::harness::{Ran, run};
 
 /// What a script does, in words that depend on neither its job's ID nor its nodes.
 const PROBE: &str = "echo $LR $RANK $SLURM_JOB_NAME $SLURM_NNODES $SLURM_NTASKS $SLURM_CPUS_PER_TASK \"$@\"\n\
-                     srun printenv SLURM_PROCID | sort";
+                     srun printenv SLURM_PROCID 2>/dev/null | sort";
 
 #[test]
 fn ares_submit_and_run_treat_a_script_as_sbatch_does() {
@@ -123,8 +123,10 @@ fn what_cannot_work_is_refused(site: &Site) {
         site.script("job.sh", &format!("#SBATCH {option}\ntrue"));
         ares(site, &["submit", "job.sh"]).code(2);
     }
-    let mut command = site.command(&["sbatch", "--hold", "--wrap=true"]);
-    command.env("SLURM_CLUSTERS", "other");
-    run(command).code(1);
+    for variable in ["SLURM_CLUSTERS", "SLURM_HOSTFILE", "SBATCH_GPU_FREQ"] {
+        let mut command = site.command(&["sbatch", "--hold", "--wrap=true"]);
+        command.env(variable, "other");
+        run(command).code(1).says(&[variable]);
+    }
     site.run(&["srun", "-n3", "--gres=gpu:2", "--gpu-bind=per_task:1", "true"]).code(1);
 }

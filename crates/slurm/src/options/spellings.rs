@@ -23,6 +23,11 @@ pub fn parse(program: &Program, words: Vec<String>) -> Result<Line, SlurmError> 
 
 /// The same for the options that environment variables set.
 pub fn parse_variables(program: &Program, variable: impl Fn(&str) -> Option<String>) -> Result<Line, SlurmError> {
+    if variable("SLURM_HOSTFILE").is_some_and(|path| !path.is_empty()) {
+        return Err(SlurmError::new(
+            "unset SLURM_HOSTFILE: tasks cannot be placed one by one; choose the nodes with --nodefile",
+        ));
+    }
     let mut line = program.options_from_env(&variable);
     for ignored in SiteSettings::load()?.ignore_options {
         line.remove(ignored.trim_matches(['-', '=']));
