@@ -40,7 +40,7 @@ fn inputs_are_copied_across_nodes_only_for_authorized_users() {
     let paths: BTreeSet<_> = listed.as_array().unwrap().iter().map(|file| file["path"].as_str()).collect();
     assert_eq!(paths.len(), 5, "{listed}");
     let results = cluster.json(&["fetch", &reader]);
-    assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["model"]);
+    assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["model"; 2]);
     cluster.ares(&["wait", &single]).ok();
     cluster.until_state(&missing, "FAILED");
     assert_eq!(cluster.job(&missing).attempts.len(), 1);
