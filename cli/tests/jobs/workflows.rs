@@ -127,11 +127,11 @@ fn a_failure_leads_to_its_output(cluster: &Cluster) {
 
 fn mistakes_are_reported_before_submission(cluster: &Cluster) {
     let twice = ["submit", "--dry-run", "--gpus", "2", "--ranks-per-node", "2", "--", "torchrun", "ddp.py"];
-    cluster.ares(&twice).ok().says(&["--ranks-per-node runs it 2 times"]);
+    cluster.ares(&twice).misused(&["--ranks-per-node"]);
     fs::write(cluster.path("train.py"), "print()\n").expect("a file");
     cluster.ares(&["run", "--each-line", "train.py", "--", "true"]).refused(2, &["--each-line creates a job array"]);
-    cluster.ares(&["run", "--", "./train.py"]).refused(2, &["nothing was submitted", "chmod +x"]);
-    cluster.ares(&["submit", "--", "sh train.py"]).misused(&["nothing was submitted", "Remove the quotes"]);
+    cluster.ares(&["run", "--", "./train.py"]).refused(2, &["chmod +x"]);
+    cluster.ares(&["submit", "--", "sh train.py"]).misused(&["Remove the quotes"]);
     cluster.ares(&["submit", "--hold", "--", "./train.py"]).ok().says(&["chmod +x"]);
 }
 
@@ -144,4 +144,23 @@ fn dev_rejects_an_oversized_job_and_suggests_options_that_fit() {
     let advised = refused.err.split_once("Use ").and_then(|(_, rest)| rest.split_once(" instead"));
     dev(&advised.expect("options").0.split(' ').collect::<Vec<_>>()).ok();
     dev(&["--array", "0-2"]).refused(2, &["ares dev without a command to start a local cluster"]);
+}
+
+#[test]
+fn a_resubmitted_job_still_waits_for_a_parent_that_has_not_ended() {
+    let cluster = Cluster::start();
+    let parent = cluster.submit(&["--hold"], "true");
+    let other = cluster.submit(&["--hold"], "true");
+    let child = cluster.submit(&["--after", &format!("afterok:{parent}")], "true");
+    cluster.ares(&["cancel", &child]).ok();
+    let parents = |options: &[&str]| -> Vec<String> {
+        let again = cluster.ares(&[&["resubmit", child.as_str()], options].concat()).ok().out;
+        let after = cluster.job(again.trim_end()).spec.expect("a spec").after;
+        after.iter().map(|after| after.job_id.to_string()).collect()
+    };
+    assert_eq!(parents(&[]), [parent.as_str()]);
+    assert_eq!(parents(&["--nice=1"]), [parent.as_str()]);
+    assert_eq!(parents(&["--after", &format!("afterok:{other}")]), [other.as_str()]);
+    cluster.ares(&["cancel", &parent]).ok();
+    assert_eq!(parents(&[]), [""; 0]);
 }

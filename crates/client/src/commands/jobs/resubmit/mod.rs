@@ -32,7 +32,7 @@ use overrides::Overrides;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. The new job continues from the old one's checkpoint or persistent directory. If it has one and you change what it computes, you must add --resume or --afresh. Only dependencies between jobs that are resubmitted together are kept.
+The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. The new job continues from the old one's checkpoint or persistent directory. If it has one and you change what it computes, you must add --resume or --afresh. It keeps only its dependencies on jobs that have not ended or are resubmitted with it.
 
 EXAMPLES:
   ares resubmit 16 --time-limit 8h       # resume job 16 with more time
@@ -196,7 +196,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         }
         let (mut left, mut news) = (Vec::new(), Vec::new());
         for old in &olds {
-            match order::parents(&client, old.id).await {
+            match order::parents(&client, old.id, overrides.has("after")).await {
                 Ok(parents) => left.push((old, parents)),
                 Err(failure) => note(failure),
             }
@@ -327,7 +327,9 @@ fn waits(
     let names_servers = parents.iter().any(|parent| is_server(parent) && is_rerun(parent));
     for parent in parents {
         if !is_rerun(parent) {
-            after.extend((names_servers && is_server(parent)).then(|| parent.after.clone()));
+            if parent.is_awaited || names_servers && is_server(parent) {
+                after.push(parent.after.clone());
+            }
             continue;
         }
         let new = parent.among(news, &old.tasks);
@@ -346,13 +348,14 @@ fn waits(
 
 /// Reports dependencies of the old job that are not resubmitted.
 fn tell_of_others(old: &OriginalJob, parents: &[Parent], olds: &[OriginalJob]) {
-    let others = parents.iter().filter(|parent| !parent.is_kept && !olds.iter().any(|old| parent.is(old)));
+    let others =
+        parents.iter().filter(|parent| !parent.is_kept && !parent.is_awaited && !olds.iter().any(|old| parent.is(old)));
     let others: Vec<v1::After> = others.map(|parent| parent.after.clone()).collect();
     if !others.is_empty() {
         let what = if others.len() == parents.len() { "has no dependencies" } else { "has no other dependencies" };
         eprintln!(
-            "It {what}, although job {} had --after {}: dependencies are kept only between jobs that are \
-             resubmitted together.",
+            "It {what}, although job {} had --after {}: it waits only for jobs that have not ended or are \
+             resubmitted with it.",
             old.id,
             order::format_dependencies(&others)
         );

@@ -1,4 +1,4 @@
-//! Jobs that are run again together wait for each other as the old ones did.
+//! Jobs that are run again together wait for each other as the old ones did. They also wait for parents that have not ended.
 
 use api_model::request::{Dependency, job_inputs};
 use proto::{Client, v1};
@@ -17,6 +17,8 @@ pub struct Parent {
     index: Option<u32>,
     /// It is a server, or an input implies it, so the new job keeps it.
     pub is_kept: bool,
+    /// It has not ended, so the new job would run too early without it.
+    pub is_awaited: bool,
 }
 
 /// A new job, and which tasks it has if it is an array.
@@ -48,7 +50,8 @@ impl Parent {
     }
 }
 
-pub async fn parents(client: &Client, job_id: u64) -> Result<Vec<Parent>, Failure> {
+/// `is_replaced`: the user has given `--after`.
+pub async fn parents(client: &Client, job_id: u64, is_replaced: bool) -> Result<Vec<Parent>, Failure> {
     let look = async |job_id| client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await;
     let job = look(job_id).await.map_err(|error| known(error, job_id))?;
     let mut parents = Vec::new();
@@ -57,12 +60,16 @@ pub async fn parents(client: &Client, job_id: u64) -> Result<Vec<Parent>, Failur
     for after in spec.after {
         let is_kept = after.kind == Dependency::READY
             || inputs.iter().any(|input| job_inputs::awaited_job(input) == after.job_id);
-        let (id, index) = match look(after.job_id).await {
+        let found = look(after.job_id).await;
+        // Task by task, the state of the whole array says nothing.
+        let is_unfinished = after.kind != "aftercorr" && found.as_ref().is_ok_and(|parent| parent.result.is_none());
+        let is_awaited = is_unfinished && !is_kept && !is_replaced;
+        let (id, index) = match found {
             Ok(task) if task.array_job_id != 0 => (task.array_job_id, Some(task.array_index)),
             Err(error) if error.reason() != proto::reason::NOT_FOUND.name => return Err(error.into()),
             _ => (after.job_id, None),
         };
-        parents.push(Parent { after, id, index, is_kept });
+        parents.push(Parent { after, id, index, is_kept, is_awaited });
     }
     Ok(parents)
 }
