@@ -25,7 +25,7 @@ use statemachine::nodes::fit;
 use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::record::*;
 use statemachine::settings::Settings;
-use statemachine::spec::{After, AfterKind, JobOptions};
+use statemachine::spec::{After, AfterKind, ImagePin, JobOptions};
 use statemachine::storage::codec;
 use statemachine::*;
 
@@ -76,6 +76,9 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             if kind % 7 == 3 && state.meta.level >= 2 {
                 let mail = Mail { types: MailType::ALL.into(), to: String::new() };
                 submit.body.attached = Some(Box::new(Attachments { mail, ..Attachments::default() }));
+            }
+            if kind % 2 == 0 && state.meta.level >= 7 {
+                submit.body.container.image = "debian".into();
             }
             submit.body.upload = state
                 .uploads
@@ -163,6 +166,10 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                     } else {
                         Command::CancelTasks { array: array?, ranges }
                     }
+                }
+                3 if nth % 2 == 1 && state.meta.level >= 7 => {
+                    let limit_change_ms = (i64::from(*nth) - 127) * 1_000;
+                    Command::UpdateJob(UpdateJob { job, limit_change_ms, ..UpdateJob::default() })
                 }
                 3 => {
                     let order = NewOrder {
@@ -346,6 +353,12 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
         }
         Op::Idle { what, pick } => idle::command(world, *what, *pick)?,
         Op::Service { what, pick } => services::command(state, *what, *pick),
+        Op::PinImage { .. } if state.meta.level < 7 => return None,
+        Op::PinImage { pick: nth, version } => {
+            // Version 0 is malformed.
+            let pin = ImagePin { digest: "f".repeat(usize::from(*version)), id: String::new() };
+            Command::PinImage { token: pick(&tokens, *nth)?, pin: Box::new(pin) }
+        }
         Op::RemoveFiles { what, pick } => removals::command(state, *what, *pick)?,
         Op::Checkpoint { pick: nth, twist } => {
             let token = if *twist == 0 { Token(u64::from(*nth)) } else { pick(&tokens, *nth)? };

@@ -368,6 +368,11 @@ pub fn some_reservation_change(state: &State, name: &str, how: u8, value: u8) ->
         nodes: has(2).then(|| NodeSelection { count: u32::from(value % 4), ..NodeSelection::default() }),
         start_wall_ms: (has(3) && has(4)).then(|| state.meta.wall_ms + (i64::from(value) - 64) * 1_000),
         duration_ms: has(5).then_some(u64::from(value) * 2_000),
+        duration_change_ms: if has(1) && has(3) && state.meta.level >= 7 {
+            (i64::from(value) - 128) * 1_000
+        } else {
+            0
+        },
         requeue: has(6).then_some(has(7)),
         ..SetReservation::default()
     }))

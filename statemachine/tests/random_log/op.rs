@@ -119,6 +119,10 @@ pub enum Op {
         what: u8,
         pick: u8,
     },
+    PinImage {
+        pick: u8,
+        version: u8,
+    },
     RemoveFiles {
         what: u8,
         pick: u8,
@@ -211,6 +215,7 @@ pub fn ops() -> impl Strategy<Value = Vec<Op>> {
         8 => (0..24u8, any::<u8>()).prop_map(|(what, pick)| Op::Idle { what, pick }),
         4 => (0..12u8, any::<u8>()).prop_map(|(what, pick)| Op::Service { what, pick }),
         3 => (any::<u8>(), any::<u8>()).prop_map(|(what, pick)| Op::RemoveFiles { what, pick }),
+        2 => (any::<u8>(), 0..4u8).prop_map(|(pick, version)| Op::PinImage { pick, version }),
         1 => Just(Op::Open),
         1 => (0..6u8).prop_map(|session| Op::End { session }),
         2 => (0..6u8, 0..2u8).prop_map(|(session, name)| Op::Acquire { session, name }),

@@ -34,6 +34,9 @@ pub fn command(state: &State, what: u8, nth: u8) -> Command {
 
 fn deploy(state: &State, nth: u8) -> Command {
     let mut deploy = deployment(0, 2);
+    if state.meta.level >= 7 {
+        deploy.template.body.container.image = "debian".into();
+    }
     let tenant = |nth| Some(tenant_name(nth)).filter(|name| state.index.tenant_by_name.contains_key(*name));
     deploy.template.tenant = tenant(nth % 3).unwrap_or("default").into();
     deploy.settings.allowed_tenant = tenant(nth % 5).unwrap_or_default().into();

@@ -17,6 +17,7 @@ mod gpu_shares;
 mod hold_tasks;
 mod holds;
 mod host_resources;
+mod image_pins;
 mod jobs;
 mod kill;
 mod limits;

@@ -372,6 +372,7 @@ fn a_changed_reservation_equals_one_created_with_those_values() {
         nodes: Some(nodes),
         start_wall_ms: Some(start_wall_ms),
         duration_ms: Some(duration_ms),
+        duration_change_ms: 0,
         requeue: Some(requeue),
         reason: Some(reason),
     };
