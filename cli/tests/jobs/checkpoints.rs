@@ -159,7 +159,7 @@ fn a_checkpoint_neither_backdates_nor_deletes_files_of_another_upload() {
     let submit = |args: &[&str]| cluster.ares(args).ok().out.trim_end().to_owned();
     let job = submit(&["submit", "--upload", &old, "--retries", "0", "--", "sh", "-c", SCRIPT]);
     cluster.until_state(&job, "FAILED");
-    let again = submit(&["resubmit", &job, "--upload", &new]);
+    let again = submit(&["resubmit", &job, "--resume", "--upload", &new]);
     cluster.until_state(&again, "SUCCEEDED");
     cluster.ares(&["logs", &again]).ok().shows(&["new new old old"]);
 }

@@ -282,13 +282,13 @@ fn a_persisted_chmod_does_not_hide_a_newly_uploaded_file() {
     let options = ["submit", "--upload", "--persist", "--retries=2", "--retry-initial=1ms", "--", "sh", "-c", SCRIPT];
     let job = in_project("old", &options);
     cluster.until_state(&job, "FAILED");
-    let again = in_project("new", &["resubmit", &job, "--upload"]);
+    let again = in_project("new", &["resubmit", &job, "--resume", "--upload"]);
     cluster.until_state(&again, "SUCCEEDED");
     cluster.ares(&["logs", &again]).ok().shows(&["new code"]);
 }
 
 #[test]
-fn a_succeeded_job_that_is_resubmitted_with_other_work_starts_over() {
+fn a_succeeded_job_is_resubmitted_with_or_without_its_directory() {
     const SCRIPT: &str = "mkdir -p out; echo $SEED >>out/model; echo seeds $(cat out/model) end";
     let cluster = cluster_of(&["n1"]);
     let job = cluster.submit(&["--persist=out", "--env=SEED=1"], SCRIPT);
@@ -298,9 +298,9 @@ fn a_succeeded_job_that_is_resubmitted_with_other_work_starts_over() {
     let cases: [(&[&str], &str); 5] = [
         (&["--env=SEED=2", "--resume"], "seeds 1 2 end"),
         (&["--nice=1"], "seeds 1 1 end"),
-        (&["--env=SEED=2"], "seeds 2 end"),
-        (&["--", "sh", "-c", "test -e out/model || echo no model"], "no model"),
-        (&["--env=SEED=2", input.as_str()], "seeds 1 2 end"),
+        (&["--env=SEED=2", "--afresh"], "seeds 2 end"),
+        (&["--afresh", "--", "sh", "-c", "test -e out/model || echo no model"], "no model"),
+        (&["--env=SEED=2", "--afresh", input.as_str()], "seeds 1 2 end"),
     ];
     for (changes, wanted) in cases {
         let again = cluster.ares(&[&["resubmit", job.as_str()][..], changes].concat()).ok().out;
@@ -311,7 +311,7 @@ fn a_succeeded_job_that_is_resubmitted_with_other_work_starts_over() {
 }
 
 #[test]
-fn changed_work_gets_a_warning_unless_it_says_whether_to_resume() {
+fn changed_work_resumes_or_starts_over_as_its_user_says() {
     let cluster = cluster_of(&["n1"]);
     let job =
         cluster.submit(&["--persist=.", "--env=LR=1"], "echo $LR >>rates; echo rates $(cat rates) end; sleep 600");
@@ -319,15 +319,13 @@ fn changed_work_gets_a_warning_unless_it_says_whether_to_resume() {
     cluster.ares(&["cancel", &job]).ok();
     cluster.until_state(&job, "CANCELLED");
     until_copies(&cluster, &job, 1);
-    let cases: [(&[&str], &str, bool); 4] = [
-        (&["--nice=1"], "rates 1 1 end", false),
-        (&["--env=LR=2"], "rates 1 2 end", true),
-        (&["--env=LR=2", "--resume"], "rates 1 2 end", false),
-        (&["--env=LR=2", "--afresh"], "rates 2 end", false),
+    let cases: [(&[&str], &str); 3] = [
+        (&["--nice=1"], "rates 1 1 end"),
+        (&["--env=LR=2", "--resume"], "rates 1 2 end"),
+        (&["--env=LR=2", "--afresh"], "rates 2 end"),
     ];
-    for (changes, wanted, warns) in cases {
+    for (changes, wanted) in cases {
         let again = cluster.ares(&[&["resubmit", job.as_str()][..], changes].concat()).ok();
-        assert_eq!(again.err.contains("--resume"), warns, "{again:?}");
         until_output(&cluster, again.out.trim(), wanted);
         cluster.ares(&["cancel", again.out.trim()]).ok();
     }
@@ -339,6 +337,66 @@ fn changed_work_gets_a_warning_unless_it_says_whether_to_resume() {
         cluster.command(&["resubmit", &without_files, "--resume"]).output().unwrap().status.code() == Some(5)
     });
     ask(&cluster, &format!("POST /v1/jobs/{without_files}/resubmit"), r#"{"resume": true}"#, 409);
+}
+
+/// The jobs that it submits are held, so that no node needs what they name.
+fn is_refused_as_changed(cluster: &Cluster, job: &str, changes: &[&str]) -> bool {
+    let ran = cluster.ares(&[&["resubmit", "-o", "json", job, "--hold"], changes].concat());
+    if ran.code == 0 {
+        return false;
+    }
+    let refusal = ran.code(5).err;
+    assert!(refusal.contains("WORK_CHANGED"), "{refusal}");
+    true
+}
+
+#[test]
+fn every_change_of_work_is_refused_for_every_kind_of_saved_state() {
+    let cluster = cluster_of(&["n1"]);
+    fs::create_dir(cluster.path("project")).unwrap();
+    fs::write(cluster.path("project/code"), "new").unwrap();
+    let source = cluster.submit(&[], "touch data");
+    cluster.until_state(&source, "SUCCEEDED");
+    let input = format!("--input={source}:data");
+    let changes: [&[&str]; 7] = [
+        &["--", "true"],
+        &["--env=LR=2"],
+        &["--env=NEW=1"],
+        &["--image=r.example/other"],
+        &["--upload=project"],
+        &["--persist=other"],
+        &[&input],
+    ];
+    let checkpoint = format!("{} checkpoint done", env!("CARGO_BIN_EXE_ares"));
+    let states: [(&[&str], String, bool); 6] = [
+        (&["--persist=out"], "false".into(), true),
+        (&["--persist=out"], "true".into(), true),
+        (&["--persist=out", "--array=0-1"], "exit $ARES_TASK_INDEX".into(), true),
+        (&[], format!("{checkpoint} out; false"), true),
+        (&[], format!("{checkpoint} s3://bucket/step-1; false"), true),
+        (&[], "false".into(), false),
+    ];
+    for (options, end, has_state) in states {
+        let options = [options, &["--env=LR=1", "--retries=0"]].concat();
+        let job = cluster.submit(&options, &format!("mkdir -p out; echo $LR >out/state; {end}"));
+        cluster.ares(&["wait", &job]);
+        for change in changes {
+            assert_eq!(is_refused_as_changed(&cluster, &job, change), has_state, "{options:?} {end}: {change:?}");
+            assert!(!is_refused_as_changed(&cluster, &job, &[&["--afresh"], change].concat()));
+        }
+        for same_work in ["--env=LR=1", "--cores=1", "--name=other", "--time-limit=1h"] {
+            assert!(!is_refused_as_changed(&cluster, &job, &[same_work]), "{options:?} {end}: {same_work}");
+        }
+    }
+
+    // A new run of the job that it reads gives it other inputs.
+    let reader = cluster.submit(&["--persist=out", "--retries=0", &input], "mkdir -p out; cp data out; false");
+    cluster.until_state(&reader, "FAILED");
+    let rerun = cluster.ares(&["resubmit", &source]).ok().out;
+    let after = format!(r#""after": [{{"kind": "afterok", "job": {rerun}}}]"#);
+    let request = format!("POST /v1/jobs/{reader}/resubmit");
+    ask(&cluster, &request, &format!("{{{after}}}"), 409);
+    ask(&cluster, &request, &format!(r#"{{{after}, "resume": true}}"#), 201);
 }
 
 #[test]

@@ -2,7 +2,54 @@
 
 use api_model::request::update::{Field, OPTIONS, UpdateOption};
 
+use crate::api::http::{ask, ask_with};
 use crate::slurm::commands::{Site, read};
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn eight_at_once(change: impl Fn() + Sync) {
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(&change);
+        }
+    });
+}
+
+#[test]
+fn concurrent_relative_changes_all_count_and_a_repeated_request_counts_once() {
+    let site = Site::new();
+    let cluster = &site.cluster;
+    let job = cluster.submit(&["--time-limit=1h"], "sleep 600");
+    cluster.until_state(&job, "RUNNING");
+    let limit_ms = || cluster.json(&["show", &job])["limit_ms"].clone();
+    let request = format!("POST /v1/jobs/{job}/update");
+    eight_at_once(|| drop(cluster.ares(&["update", &job, "-t", "+2h"]).ok()));
+    assert_eq!(limit_ms(), 17 * HOUR_MS);
+    eight_at_once(|| drop(cluster.ares(&["update", &job, "-t", "-1h"]).ok()));
+    assert_eq!(limit_ms(), 9 * HOUR_MS);
+    eight_at_once(|| drop(site.out(&["scontrol", "update", "job", &job, "TimeLimit+=120"])));
+    eight_at_once(|| drop(site.out(&["scontrol", "update", "job", &job, "TimeLimit=-60"])));
+    assert_eq!(limit_ms(), 17 * HOUR_MS);
+    let less = r#"{"limit_change_ms": -3600000}"#;
+    eight_at_once(|| drop(ask(cluster, &request, less, 200)));
+    eight_at_once(|| drop(ask_with(cluster, &request, "Idempotency-Key: limit\r\n", less, 200)));
+    assert_eq!(limit_ms(), 8 * HOUR_MS);
+    // Neither may lift the limit, or set one.
+    cluster.ares(&["update", &job, "-t", "-8h"]).code(5);
+    cluster.ares(&["update", &job, "-t", "none"]).ok();
+    cluster.ares(&["update", &job, "-t", "+1h"]).code(5);
+    cluster.ares(&["cancel", &job]).ok();
+
+    cluster.ares(&["reservation", "create", "paper", "--all", "--start", "now+30d", "--duration", "1h"]).ok();
+    let request = "POST /v1/reservations/paper/update";
+    let more = r#"{"duration_change_ms": 3600000}"#;
+    eight_at_once(|| drop(cluster.ares(&["reservation", "set", "paper", "--duration", "+2h"]).ok()));
+    eight_at_once(|| drop(cluster.ares(&["reservation", "set", "paper", "--duration", "-1h"]).ok()));
+    eight_at_once(|| drop(ask(cluster, request, more, 200)));
+    eight_at_once(|| drop(ask_with(cluster, request, "Idempotency-Key: duration\r\n", more, 200)));
+    cluster.ares(&["reservation", "set", "paper", "--duration", "-18h"]).code(2);
+    assert_eq!(cluster.json(&["reservation", "show", "paper"])["duration_ms"], 18 * HOUR_MS);
+}
 
 #[test]
 fn update_changes_the_resources_and_dependencies_of_a_pending_job() {

@@ -137,13 +137,13 @@ async fn ranks_run_in_the_container_that_the_runtime_created() {
     until_fetching(&leader, 901).await;
     until("its container is over", || stand.containers() == 0).await;
 
-    // The image is now cached. The attempt starts in the requested directory.
+    // The next job looks up the tag again. The attempt starts in the requested directory.
     let of_image = v1::JobBody { workdir: "/usr".into(), ..of_image };
     leader.set_body(v1::JobBody { job_id: 902, ..of_image });
     leader.grant("n1", lease(902), &[]);
     leader.exits(902).await;
     assert!(site.log(902, 0).contains("\n/usr\n"));
-    assert_eq!(fs::read_to_string(stand.path("pulls")).unwrap(), "r.example/any\n");
+    assert_eq!(fs::read_to_string(stand.path("pulls")).unwrap(), "r.example/any\n".repeat(2));
 }
 
 async fn an_attached_script_runs_in_the_container_and_writes_output_on_the_node() {

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Stands in for podman, as far as agents call it. Its containers have this machine's programs, and their images are names. What
-# it knows is in the directory above its own.
+# it knows is in the directory above its own. There, the file `version` says what every tag stands for in the registry. Version N
+# has the ID sha256:aN and the digest sha256:dN, and sets IMAGE_VERSION.
 here=$(cd "$(dirname "$0")/.." && pwd)
 mkdir -p "$here/images" "$here/containers"
 while [ -e "$here/slow" ]; do sleep 0.02; done
@@ -20,7 +21,9 @@ touch ".$6" && mount --bind -o ro "$5" ".$6"
 pivot_root . old && umount -l old && exec -a /.ares-holder /.ares-holder "$3" "$6"'
 
 case "$1 $2" in
-"image inspect") [ -e "$(image "$last")" ] && echo 7 ;;
+"image inspect")
+    version=$(cat "$(image "$last")") || exit 125
+    if [[ $3 == *Size* ]]; then echo 7; else echo "a$version sha256:d$version"; fi ;;
 "container inspect") cat "$here/containers/$last" ;;
 "pull --quiet")
     [[ $last == docker://* ]] || { echo "the transport is left open: $last" >&2; exit 125; }
@@ -31,7 +34,12 @@ case "$1 $2" in
     */late*) until [ -e "$here/come" ]; do sleep 0.02; done ;;
     */flaky*) [ "$(grep -c flaky "$here/pulls")" -gt 1 ] || { echo "dial tcp: i/o timeout" >&2; exit 125; } ;;
     esac
-    touch "$(image "$last")" ;;
+    version=$(cat "$here/version" 2>/dev/null || echo 1)
+    if [[ $last == *@sha256:d* ]]; then
+        [ ! -e "$here/pruned" ] || { echo "Error: reading manifest: manifest unknown" >&2; exit 125; }
+        version=${last##*@sha256:d}
+    fi
+    echo "$version" | tee "$(image "$last")" >"$(image "sha256:a$version")" ;;
 "import "*) touch "$(image "$last")" ;;
 "rmi "*) rm "$(image "$last")" ;;
 "info "*) echo "$here" ;;
@@ -45,7 +53,7 @@ case "$1 $2" in
     # --volume HOLDER:... --volume LOCK:... IMAGE NAME PLACE_OF_LOCK
     name=$6
     root=$(mktemp -d "$here/root.XXXX")
-    env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin OF_IMAGE=yes setsid unshare --mount \
+    env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin OF_IMAGE=yes IMAGE_VERSION="$(cat "$(image "$5")")" setsid unshare --mount \
         bash -c "$make" bash "$root" "${2%%:*}" "$name" "$here/containers/$name" "${4%%:*}" "$7" \
         </dev/null >/dev/null 2>"$here/error" &
     for _ in {1..500}; do

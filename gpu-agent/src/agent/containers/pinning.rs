@@ -131,8 +131,8 @@ impl Containers {
         }
         let version = if pin.digest.is_empty() { &pin.id } else { &pin.digest };
         let why = format!(
-            "this node lacks version {version} of image {tag}, which the job must run everywhere; \
-             a new job or ares resubmit --afresh takes the current one: {cause}"
+            "a node lacks version {version} of image {tag}, which the job must run everywhere. \
+             A new job, or ares resubmit --afresh, looks up the tag again. The cause: {cause}"
         );
         // Another node may have it.
         Err(Failure { node_fault: false, is_permanent: false, why })
