@@ -63,12 +63,13 @@ class Options(Fields, total=False):
 class Changes(TypedDict, total=False):
     """What `Job.update` can change, written as in `Options`.
 
-    A job that runs takes only the first nine. `labels` are set beside the others, and an empty value removes one.
+    A job that runs takes only the first ten. `labels` are set beside the others, and an empty value removes one.
     `after` replaces all jobs that it waits for.
     """
 
     time_limit: str | float | timedelta
     limit_ms: int
+    limit_change_ms: int
     priority: int
     priority_class: str
     nice: int
