@@ -103,11 +103,11 @@ def check(recorded: dict[str, Result]) -> bool:
         found = differences(command, expected, actual)
         code, *lines = expected.output
         was_refused = command not in BEHAVIOURS + ENVIRONMENTS and code != "exit 0" and lines in ([], ["out: "])
+        is_unbound = actual.output[0] != "exit 0" and any(map(UNBOUND_TASK.search, expected.messages))
+        is_known = command in documented or CONFLICTING_COUNTS.search(command) or is_unbound
         if not found or (was_refused and actual.output[0] != "exit 0" and command not in documented):
             counts["same"] += 1
-        elif actual.output != expected.output and (command in documented or CONFLICTING_COUNTS.search(command)):
-            counts["documented"] += 1
-        elif actual.output[0] != "exit 0" and any(map(UNBOUND_TASK.search, expected.messages)):
+        elif actual.output != expected.output and is_known:
             counts["documented"] += 1
         elif was_refused:
             counts["refused only by Slurm"] += 1

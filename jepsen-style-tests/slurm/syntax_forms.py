@@ -16,7 +16,9 @@ file() { name=$(mktemp -p .); printf "$1" >"$name"; echo "$name"; }
 """
 
 SHOWN_BY_DIRECTIVES = "'Comment|TimeLimit|Tres'"
-# Each is a format for printf.
+# These texts and the directives are formats for printf.
+QUOTED_TEXTS = ['"a b"', r"\047a b\047", '"a#b"', "a#b", r"a\\#b", 'a"b c"d', '""']
+QUOTED_TEXTS += [r"\047a\\b\047", r'"a\\b"', r'"a\\"b"', r"a\\b", "$HOME", "a=b", '"a']
 DIRECTIVES = [
     *(f"#SBATCH{gap}--gres=gpu:2" for gap in ["", " ", "   ", r"\t", r" \t ", r"\v", r"\f", r"\302\240", ": ", "="]),
     *(f"#SBATCH --gres{gap}gpu:2" for gap in [" ", r"\t", r"\302\240", " = ", r"\n#SBATCH "]),
@@ -24,9 +26,9 @@ DIRECTIVES = [
     *(f"{mark} --gres=gpu:2" for mark in ["#SLURM", "##SBATCH", "# SBATCH", "#sbatch", "#SBATCHES", "#!SBATCH"]),
     *(f"{before}#SBATCH --gres=gpu:2" for before in [" ", r"\t", r"\n\n", r" \n", r"# a\n  # b\n", r"#SBATCH\n"]),
     *(f"{before}#SBATCH --gres=gpu:2" for before in [r"set -e\n", r"cat <<END\n", r"#SBATCH # none\n", r"echo \042\n"]),
-    *(f"#SBATCH --comment={text} -t 5" for text in ['"a b"', r"\047a b\047", '"a#b"', "a#b", r"a\\#b", 'a"b c"d', '""']),
-    *(f"#SBATCH --comment={text} -t 5" for text in [r"\047a\\b\047", r'"a\\b"', r'"a\\"b"', r"a\\b", "$HOME", "a=b", '"a']),
-    *(f"#SBATCH {words}" for words in ["-t5", "-t 5", "--time 5", "--tim=5", "-Ht5", '"-t" "5"', '"-t 5"', "-t=5", "-t"]),
+    *(f"#SBATCH --comment={text} -t 5" for text in QUOTED_TEXTS),
+    *(f"#SBATCH {words}" for words in ["-t5", "-t 5", "--time 5", "--tim=5", "-Ht5", "-t=5", "-t"]),
+    *(f"#SBATCH {words}" for words in ['"-t" "5"', '"-t 5"']),
     *(f"#SBATCH {words}" for words in ["-t 5 --gres=gpu:2", "-t 5 --", "t 5", r"\342\200\223t 5", "--clusters=other"]),
     "#SLURM--gres=gpu:2",
     "#SLURM_NTASKS is set below",

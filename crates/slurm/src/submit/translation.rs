@@ -145,6 +145,9 @@ pub fn counterparts(line: &Line) -> Result<Vec<String>, SlurmError> {
 pub fn in_their_words(text: &str) -> String {
     let word = |word: &str| {
         let option = word.trim_end_matches([':', ',', ';', '.']);
+        if option == "--env" {
+            return word.replacen(option, "--export", 1);
+        }
         if option == "--device" {
             return word.replacen(option, "--gres or --licenses", 1);
         }
