@@ -104,6 +104,7 @@ mod tests {
                     id,
                     index,
                     is_kept: false,
+                    is_awaited: false,
                 }
                 .among(&news, &[]),
             )
@@ -116,6 +117,7 @@ mod tests {
             id: 17,
             index: None,
             is_kept: false,
+            is_awaited: false,
         };
         let waits = |own: &[v1::IndexRange]| format_dependencies(&each.among(&news[..1], own));
         assert_eq!([waits(&tasks(4, 6)), waits(&tasks(4, 7))], ["aftercorr:90", "afterok:90"]);
