@@ -63,8 +63,7 @@ fn a_gang_resumes_after_a_corrupt_copy_and_a_lost_disk() {
             until [ -e "$marks-$round-1" ]; do sleep 0.1; done
             ares checkpoint done --wait ck --step $round
             head -c 2000000 /dev/zero >ck/0
-            ares checkpoint done ck
-            ares checkpoint done --wait ck || : >"$marks-$round-saved"
+            ares checkpoint done ck || ares checkpoint done --wait ck || : >"$marks-$round-saved"
         fi
         exec sleep 600"#,
         cluster.path("mark").display()
