@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::script::first_line;
-use job_runtime::variables::is_job_default;
+use job_runtime::variables::{RANK_VARIABLES, is_job_default};
 use proto::PATH_IN_HOME;
 use proto::filter::is_like;
 
@@ -60,10 +60,9 @@ impl Export {
     /// The exported variables. A named variable that is not set is left out, or refused if `strict`.
     fn select(&self, own: &BTreeMap<String, String>, strict: bool) -> Result<HashMap<String, String>, Failure> {
         let mut env = HashMap::new();
-        // Defaults for frameworks belong to the job that this command runs in.
-        let is_outer =
-            |name: &str| own.contains_key("ARES_JOB_ID") && is_job_default(name, own.contains_key("ARES_GPU_SHARE"));
-        let is_portable = |name: &str| !HOST_VARIABLES.contains(&name) && !name.starts_with("ARES_") && !is_outer(name);
+        let is_portable = |name: &str| {
+            !HOST_VARIABLES.contains(&name) && !name.starts_with("ARES_") && !is_of_enclosing_job(name, own)
+        };
         let matches = |name: &str| self.all || self.names.iter().any(|pattern| is_like(name, pattern));
         let selected = own.iter().filter(|(name, _)| is_portable(name) && matches(name));
         let selected = selected.filter(|(name, value)| !NodeDefaults::current().provides(name, value));
@@ -83,6 +82,16 @@ impl Export {
         }
         Ok(env)
     }
+}
+
+/// The rank and the defaults for frameworks belong to the job that this command runs in.
+fn is_of_enclosing_job(name: &str, own: &BTreeMap<String, String>) -> bool {
+    if !own.contains_key("ARES_JOB_ID") {
+        return false;
+    }
+    // Ares sets all of them or none, so a few are the user's own.
+    let is_in_rank = RANK_VARIABLES.iter().all(|name| own.contains_key(*name));
+    is_in_rank && RANK_VARIABLES.contains(&name) || is_job_default(name, own.contains_key("ARES_GPU_SHARE"))
 }
 
 /// Whether a variable comes along with an activated environment.
@@ -337,6 +346,9 @@ mod tests {
         let mine = own(&[("HOME", "/h"), ("ARES_JOIN_TOKEN", "t"), ("A", "1"), ("PATH", "/x")]);
         assert_eq!(exported("all", &mine), own(&[("A", "1"), ("PATH", "/x")]));
         assert_eq!(exported("A*,H*,UNSET_*", &mine), own(&[("A", "1")]));
+        let mut in_rank = own(&RANK_VARIABLES.map(|name| (name, "1")));
+        in_rank.insert("ARES_JOB_ID".to_owned(), "7".to_owned());
+        assert_eq!(exported("all", &in_rank), own(&[]));
         assert!(Export::parse("A=1").is_err());
         let gone = Export::parse("GONE").unwrap_or_else(|_| unreachable!());
         assert!(gone.select(&mine, true).is_err() && gone.select(&mine, false).is_ok_and(|env| env.is_empty()));

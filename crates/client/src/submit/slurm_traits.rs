@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use job_runtime::steps::task_setup::OVERRIDE_PREFIX;
-use job_runtime::variables::RANK_VARIABLES;
 use proto::v1;
 
 /// Ares sets these in every job. Slurm does not, so the submitter's values win.
@@ -36,12 +35,10 @@ impl SlurmTraits {
 /// Drops the variables that describe an enclosing job, and protects the submitter's own from being replaced.
 fn keep_submitters(env: &mut HashMap<String, String>, env_options: &[String], is_in_job: bool) {
     let explicit: Vec<&str> = env_options.iter().filter_map(|option| option.split('=').next()).collect();
-    let is_in_rank = is_in_job && RANK_VARIABLES.iter().all(|name| env.contains_key(*name));
     let is_in_allocation = is_in_job || env.contains_key("SLURM_JOB_ID");
     env.retain(|name, _| {
         let name = name.as_str();
         let is_outer = is_in_allocation && name.starts_with("SLURM") && !SRUN_SETTINGS.contains(&name)
-            || is_in_rank && RANK_VARIABLES.contains(&name)
             || is_in_job && RENDEZVOUS.contains(&name);
         !is_outer || explicit.contains(&name)
     });
@@ -58,7 +55,7 @@ mod tests {
 
     #[test]
     fn a_nested_submission_drops_the_variables_of_the_enclosing_job() {
-        let names = ["SLURM_JOB_ID", "SLURM_NTASKS", "MASTER_ADDR", "LR"].into_iter().chain(RANK_VARIABLES);
+        let names = ["SLURM_JOB_ID", "SLURM_NTASKS", "MASTER_ADDR", "LR"].into_iter();
         let mut env = names.map(|name| (name.to_owned(), "1".to_owned())).collect();
         keep_submitters(&mut env, &["SLURM_NTASKS=1".to_owned()], true);
         let mut left: Vec<String> = env.into_keys().collect();
