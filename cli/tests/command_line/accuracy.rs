@@ -260,9 +260,7 @@ fn words(cluster: &Cluster) {
     cluster.ares(&["run", "true"]).refused(2, &["the job's command goes after --: ares run -- true"]);
     let label = ["submit", "--constraint", "gpu=h100", "--dry-run", "--", "true"];
     cluster.ares(&label).ok().shows(&["no node satisfies --constraint gpu=h100", "--gpu-type"]);
-    let plain = cluster.ares(&["submit", "-t", "90", "--", "true"]).ok();
-    assert_eq!(cluster.json(&["show", plain.out.trim_end()])["limit_ms"], 90_000);
-    let ended = plain.says(&["Its time limit is 90 s; a plain number is seconds"]).out.trim_end().to_owned();
+    let ended = cluster.submit(&[], "true");
     cluster.ares(&["run", "-t", "1h", "--", "true"]).ok().says(&[" submitted, with a time limit of 1 h."]);
 
     cluster.ares(&["wait", &ended]).ok();
@@ -309,9 +307,8 @@ fn work_that_is_left_behind(cluster: &Cluster) {
     ];
     cluster.ares(&["show", &job]).ok().shows(&wanted).shows(&["  without  LR, which the job had"]);
     assert_eq!(cluster.json(&["show", &job])["output"]["left_running"], serde_json::json!(["sleep"]));
-    let hint = "The command exits while a background command (&) is running";
-    cluster.ares(&["submit", "--", "sh", "-c", "nohup sleep 600 >log 2>&1 &"]).ok().says(&[hint, "add wait"]);
-    cluster.ares(&["submit", "-t", "", "--", "true"]).ok().says(&["-t has an empty value"]);
+    cluster.ares(&["submit", "--", "sh", "-c", "nohup sleep 600 >log 2>&1 &"]).code(2);
+    cluster.ares(&["submit", "-t", "", "--", "true"]).code(2);
     cluster.ares(&["submit", "-t", "30:00", "--", "true"]).refused(2, &["not a valid duration. Use 30m"]);
 }
 

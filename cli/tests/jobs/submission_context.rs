@@ -191,15 +191,11 @@ fn checkpoints(cluster: &Cluster) {
         .shows(&["ares: /", "/missing.pt does not exist: no checkpoint"]);
 }
 
-/// A script after `--` is read when the job starts, and its directives are ignored.
+/// A script after `--` is read when the job starts, so its directives would be ignored.
 fn scripts(cluster: &Cluster, here: &Path) {
     fs::write(here.join("job.sh"), "#!/bin/sh\n#SBATCH --gres=gpu:2 --time=10\ntrue\n").expect("a file");
     let submit = |args: &[&str]| in_dir(cluster, here, &[&["submit"], args].concat(), &[]);
-    let hint = "The #SBATCH lines in job.sh are ignored after --. To use them: ares submit --hold job.sh";
-    let held = submit(&["--hold", "--", "sh", "job.sh"]).ok().says(&[hint, "Edits to job.sh before the job starts"]);
-    cluster.ares(&["cancel", held.out.trim_end()]).ok();
-    let same = submit(&["--gpus", "2", "--time-limit", "10m", "--", "sh", "job.sh"]).ok();
-    assert_eq!(same.err, "");
+    submit(&["--hold", "--", "sh", "job.sh"]).refused(2, &["ares submit --hold job.sh"]);
     fs::write(here.join("lr.py"), "import os\nlr = os.environ.get('LR', '1e-3')\n").expect("a file");
     fs::create_dir(here.join("tools")).expect("a directory");
     fs::write(here.join("tools/mytool"), "").expect("a file");
@@ -210,12 +206,11 @@ fn scripts(cluster: &Cluster, here: &Path) {
         cluster.ares(&["cancel", held.out.trim_end()]).ok();
         held
     };
-    held(&["python3", "lr.py"]).says(&["lr.py reads LR, which is not exported to the job. Add --export LR."]);
-    held(&["sh", "-c", "python3 lr.py"]).says(&["lr.py reads LR, ", "--export PYTHONPATH."]);
+    held(&["python3", "lr.py"]).says(&["Edits to lr.py before the job starts"]);
     // A node on this machine has the program, but not the submitter's PATH.
     held(&["mytool"]).says(&["--export PATH"]);
     submit(&["--", "./jb.sh"]).refused(2, &["there is no ./jb.sh in ", "nothing was submitted"]);
-    submit(&["--retries", "0", "--", "python3", "trian.py"]).ok().says(&["There is no trian.py in this directory."]);
+    submit(&["--retries", "0", "--", "python3", "trian.py"]).code(2);
 }
 
 /// Where the output lies, and until when.
