@@ -3,13 +3,14 @@
 //! The first node to prepare the job looks up the tag and proposes what it found. The cluster records the first proposal
 //! as the job's *pin*. No node creates a container before it knows the pin, so a gang agrees before any rank starts.
 
-use std::time::Duration;
+use std::sync::Once;
+use std::time::{Duration, Instant};
 
 use proto::v1::{ImagePin, PinImageRequest};
 use tonic::Code;
 
 use super::runtime_commands::{ContainerRuntime, is_in_path, repository};
-use super::{Container, Containers, RuntimeKind, pull_errors};
+use super::{Container, Containers, PULL_REPORT_DELAY, RuntimeKind, pull_errors};
 use crate::clock::wall_ms;
 use crate::ipc::record::Failure;
 
@@ -76,10 +77,18 @@ impl Containers {
         if !self.images().has(tag) {
             return Ok(());
         }
-        self.tell(token, Container::Fetching);
         self.make_room(program);
         let old_id = program.identify(tag).map(|old| old.id);
-        if let Err(stderr) = program.fetch(tag, &|| self.wants(token)) {
+        let began = Instant::now();
+        let report = Once::new();
+        let is_wanted = || {
+            // A tag that has not moved takes only a moment, which is not worth a notice.
+            if began.elapsed() > PULL_REPORT_DELAY {
+                report.call_once(|| self.tell(token, Container::Fetching));
+            }
+            self.wants(token)
+        };
+        if let Err(stderr) = program.fetch(tag, &is_wanted) {
             let failure = pull_errors::classify(tag, &stderr);
             if failure.is_permanent || failure.node_fault || !self.wants(token) {
                 return Err(failure);
