@@ -132,7 +132,7 @@ fn mistakes_are_reported_before_submission(cluster: &Cluster) {
     cluster.ares(&["run", "--each-line", "train.py", "--", "true"]).refused(2, &["--each-line creates a job array"]);
     cluster.ares(&["run", "--", "./train.py"]).refused(2, &["chmod +x"]);
     cluster.ares(&["submit", "--", "sh train.py"]).misused(&["Remove the quotes"]);
-    cluster.ares(&["submit", "--hold", "--", "./train.py"]).ok().says(&["chmod +x"]);
+    cluster.ares(&["submit", "--hold", "--", "./train.py"]).misused(&["chmod +x"]);
 }
 
 #[test]
