@@ -28,7 +28,7 @@ leave() { [ $WORLD_SIZE = 1 ] || : >"$own"; }"#;
 /// A shell function by which rank 0 records a checkpoint and, once that is replicated, deletes the one before. It exits with
 /// [`CHECKPOINT_LOST`] if it did not get the newest.
 const CHECKPOINT_FUNCTION: &str = r#"save() { [ $RANK = 0 ] || return 0; new=$e.$ARES_FENCING_TOKEN.ckpt
-[ ! -e "$e.saved" ] || [ -e "$ARES_RESTORE_FROM" ] || exit 65; : >"$new"
+[ ! -e "$e.saved" ] || [ -e "$ARES_RESTORE_FROM" ] || exit 65; echo >"$new"
 (notice=$("$ares" checkpoint done "$new" 2>&1) && [ -z "$notice" ] && : >"$e.saved" && rm -f "$ARES_RESTORE_FROM") & }"#;
 pub const CHECKPOINT_LOST: i32 = 65;
 
