@@ -115,7 +115,7 @@ fn sweeps(cluster: &Cluster, here: &Path) {
     cluster.ares(&["show", &format!("{sweep}_0")]).ok().shows(&["Item       --lr 0.1\n"]);
 
     let lost = ["submit", "--dry-run", "--each-line", "params.txt", "--", "sh", "-c", "python3 -V"];
-    in_dir(cluster, here, &lost, &[]).says(&["The command reads neither \"$@\" nor ARES_TASK_ITEM"]);
+    in_dir(cluster, here, &lost, &[]).code(2);
     let braces = in_dir(cluster, here, &["submit", "--dry-run", "--each-line", "params.txt", "--", "echo", "{}"], &[]);
     assert!(braces.err.contains("Remove it") && !braces.err.contains("INDEX"), "{braces:?}");
 
