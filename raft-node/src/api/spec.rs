@@ -202,7 +202,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             signal_scope,
             batch_signal,
             progress,
-            auto_rank_variables,
+            auto_rank_variables: auto_rank_variables && level >= 4,
             container,
             terminal,
             warning: Warning { signal, before_ms: warning.before_ms },

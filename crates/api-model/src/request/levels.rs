@@ -49,7 +49,9 @@ impl NeedsLevel for v1::JobSpec {
         } = shape.as_ref().unwrap_or(&empty.0);
         let v1::Body {
             gpu_indexes, no_rank_variables, attached, terminal, warning, upload, signal_scope, batch_signal,
-            auto_rank_variables, stall_pattern, stall_file, inputs, ready, persist,
+            stall_pattern, stall_file, inputs, ready, persist,
+            // It is the default, so a replica below its level leaves it out.
+            auto_rank_variables: _,
             // Level 1.
             argv: _, env: _, cwd: _,
             // The client adds these, and leaves them out below their level.
@@ -76,7 +78,6 @@ impl NeedsLevel for v1::JobSpec {
             (4, "--input", "inputs", !inputs.is_empty()),
             (4, "--signal-scope", "signal_scope", !signal_scope.is_empty()),
             (4, "--signal B:", "warning", *batch_signal),
-            (4, "--rank-variables auto", "auto_rank_variables", *auto_rank_variables),
             (3, "--no-requeue", "no_requeue", *no_requeue),
             (3, "--stall-timeout", "stall_timeout_ms", *stall_timeout_ms > 0),
             (3, "--stall-startup", "stall_startup_ms", *stall_startup_ms > 0),

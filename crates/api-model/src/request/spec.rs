@@ -222,16 +222,13 @@ fn sorted_pairs(map: HashMap<String, impl std::fmt::Display>, separator: char) -
     pairs
 }
 
-/// Rewrites the fields that have a substitute at a lower feature level. `B:` was always accepted and ignored there, and
-/// `--rank-variables auto` becomes `on` if the job may have several ranks.
+/// Leaves out `B:` below feature level 4, where it was always accepted and ignored.
 pub fn downgrade(spec: &mut v1::JobSpec, level: u32) {
-    let Some(body) = spec.body.as_mut().filter(|_| level < 4) else { return };
-    body.batch_signal = false;
-    let Some(shape) = spec.shape.as_ref().filter(|_| body.auto_rank_variables) else { return };
-    let has_several_ranks = shape.nodes > 1 || shape.ranks_per_node > 1;
-    let may_be_spread = shape.nodes == 0 && shape.gpus_per_rank.max(shape.most_gpus_per_rank) > 1;
-    body.auto_rank_variables = false;
-    body.no_rank_variables = level >= 2 && !has_several_ranks && !may_be_spread;
+    if let Some(body) = &mut spec.body
+        && level < 4
+    {
+        body.batch_signal = false;
+    }
 }
 
 /// The flag for each field that the cluster may name in a refusal.

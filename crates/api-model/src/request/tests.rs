@@ -55,15 +55,23 @@ fn sweep_items_are_kept_verbatim_and_create_an_array() {
 }
 
 #[test]
-fn downgrading_a_spec_to_feature_level_3_replaces_newer_options() {
-    for (nodes, gpus, is_auto, is_off) in
-        [(1, 4, false, true), (0, 1, false, true), (2, 4, false, false), (0, 4, false, false)]
-    {
-        let warning = json!({ "signal": 10, "before_ms": 1, "batch": true });
-        let request = json!({ "nodes": nodes, "gpus_per_rank": gpus, "auto_rank_variables": true, "warning": warning });
-        let mut spec = serde_json::from_str::<JobRequest>(&request.to_string()).unwrap().into_spec();
-        super::downgrade(&mut spec, 3);
-        let body = spec.body.unwrap();
-        assert_eq!((body.batch_signal, body.auto_rank_variables, body.no_rank_variables), (false, is_auto, is_off));
+fn downgrading_a_spec_to_feature_level_3_drops_the_batch_signal() {
+    let request = json!({ "warning": { "signal": 10, "before_ms": 1, "batch": true } });
+    let mut spec = serde_json::from_str::<JobRequest>(&request.to_string()).unwrap().into_spec();
+    super::downgrade(&mut spec, 3);
+    assert!(!spec.body.unwrap().batch_signal);
+}
+
+#[test]
+fn a_single_rank_gets_the_rank_variables_only_if_the_request_says_so() {
+    for (request, is_auto, is_off) in [
+        (json!({}), true, false),
+        (json!({ "rank_variables": true }), false, false),
+        (json!({ "auto_rank_variables": false }), false, false),
+        (json!({ "rank_variables": false }), false, true),
+        (json!({ "rank_variables": true, "auto_rank_variables": true }), true, false),
+    ] {
+        let body = serde_json::from_str::<JobRequest>(&request.to_string()).unwrap().into_spec().body.unwrap();
+        assert_eq!((body.auto_rank_variables, body.no_rank_variables), (is_auto, is_off), "{request}");
     }
 }
