@@ -134,6 +134,8 @@ fn a_sweeps_tasks_run_with_the_values_that_its_table_shows() {
         assert_eq!(project.output(&format!("logs {id}_{index}")), arguments);
         assert_eq!(table[index]["parameters"]["amp"], shown, "{table}");
     }
+    project.ares(&format!("resubmit {id} -- sh -c 'echo got'")).code(USAGE);
+    project.ares(&format!("resubmit {id} -- sh -c 'echo \"$@\"' sh")).ok();
 }
 
 /// A key with its value, the flags that say the same, and options that both need.

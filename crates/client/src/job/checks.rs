@@ -33,6 +33,19 @@ pub fn complete(job: &JobArgs, spec: &mut v1::JobSpec) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Refuses the changes to a resubmitted job that would make it go wrong.
+pub fn check_resubmission(job: &JobArgs, spec: &v1::JobSpec) -> Result<(), Failure> {
+    let Some(body) = &spec.body else { return Ok(()) };
+    lint::check_words(&lint::Submission {
+        spec,
+        body,
+        scripts: &Scripts::read(body, job.local_directory(body)),
+        given_variables: &job.given_variables(),
+        typed: &[],
+        path: &std::env::var_os("PATH").unwrap_or_default(),
+    })
+}
+
 fn add_variables(job: &JobArgs, spec: &mut v1::JobSpec, scripts: &Scripts) -> Result<(), Failure> {
     let body = spec.body.get_or_insert_default();
     if job.has_default_rank_variables() {

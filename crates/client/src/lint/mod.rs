@@ -48,6 +48,17 @@ pub fn check(job: &Submission) -> Result<(), Failure> {
     launchers::check(job)
 }
 
+/// Those of the checks that hold whichever files the job has. A resubmission may run on an upload that is not here.
+pub fn check_words(job: &Submission) -> Result<(), Failure> {
+    arrays::check_items(job)?;
+    if job.is_slurms() {
+        return Ok(());
+    }
+    options::check(job)?;
+    unexpanded_variables::check(job)?;
+    launchers::check(job)
+}
+
 /// Remarks on what is often intended, and so cannot be refused.
 pub fn notes(job: &Submission) -> Vec<String> {
     if job.is_slurms() {

@@ -120,6 +120,9 @@ impl Overrides {
         job.context.project = Some(ProjectDefaults { env_files: self.project_env_files.clone(), ..Default::default() });
         let mut spec = job.spec(RETRIES, Some(Start::Fresh))?;
         self.restore(old, &mut spec);
+        if !self.command.is_empty() || self.has("env") || self.has("ranks-per-node") {
+            job::checks::check_resubmission(&job, &spec)?;
+        }
         job.resolve_with_cluster(client, &mut spec).await?;
         if old_upload.is_some() {
             spec.body.get_or_insert_default().upload = old_upload;
