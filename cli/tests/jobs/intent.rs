@@ -92,6 +92,11 @@ fn a_job_gets_what_its_users_shell_would_give_it_or_is_refused() {
     // The same Python, in PATH without an activation.
     project.set("VIRTUAL_ENV", "");
     assert_eq!(project.output("run -- sh -c 'python3 -V'"), "own");
+    project.set("HOME", &project.cluster.path("venv").display().to_string());
+    let id = project.output("submit --hold -- python3 main.py");
+    fs::remove_dir_all(project.cluster.path("venv")).expect("it is ours");
+    project.ares(&format!("release {id}")).ok();
+    project.ares(&format!("wait {id}")).code(1);
 }
 
 #[test]

@@ -204,7 +204,8 @@ pub(super) fn check_uses_active_environment(body: &proto::v1::Body, scripts: &Sc
 }
 
 /// Where the user's shell finds the job's Python in a directory such as `/opt/conda/bin`, that counts as an activated
-/// environment. The node would otherwise run its own.
+/// environment: a node without it would run another Python. So does one below the home, if the job runs among the user's
+/// files. Otherwise the user may be at a laptop, and have another home on the nodes.
 pub(super) fn keep_own_python(body: &mut proto::v1::Body, scripts: &Scripts) {
     let words = scripts.words(body);
     if chooses_environment(&words) || body.env.contains_key(PATH_PREPEND) || body.env.contains_key("PATH") {
@@ -214,7 +215,8 @@ pub(super) fn keep_own_python(body: &mut proto::v1::Body, scripts: &Scripts) {
     for word in words {
         if let Some(program) = find_in_path(&word, &path)
             && let Some(dir) = program.parent()
-            && !is_on_path_of_job(dir, &body.env)
+            && !is_usual(dir)
+            && !(body.cwd.is_empty() && is_on_path_of_job(dir, &body.env))
             && is_python_program(dir, &word)
         {
             body.env.insert(PATH_PREPEND.to_owned(), dir.display().to_string());
@@ -233,10 +235,14 @@ pub fn find_in_path(program: &str, path: &OsStr) -> Option<PathBuf> {
 
 /// Whether a job with these variables looks for programs in this directory of the user's PATH.
 pub fn is_on_path_of_job(dir: &Path, env: &HashMap<String, String>) -> bool {
-    const USUAL: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
     let home = std::env::home_dir().unwrap_or_default();
     let sent = ["PATH", PATH_PREPEND, PATH_IN_HOME].into_iter().filter_map(|name| env.get(name));
-    sent.flat_map(|list| list.split(':')).chain(USUAL).any(|entry| home.join(entry) == dir)
+    is_usual(dir) || sent.flat_map(|list| list.split(':')).any(|entry| home.join(entry) == dir)
+}
+
+/// Whether every node has this directory in its PATH.
+fn is_usual(dir: &Path) -> bool {
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"].map(Path::new).contains(&dir)
 }
 
 /// Whether a job with these words chooses or makes its own Python environment.
