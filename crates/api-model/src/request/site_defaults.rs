@@ -163,11 +163,11 @@ fn merge(own: &mut HashMap<String, String>, site: &HashMap<String, String>) {
     }
 }
 
-/// Like `--env`, the site's variables override an image's.
+/// Like `--env`, the site's variables override an image's. Its search paths do not, since they are for the nodes' software.
 fn merge_env(job: &mut Parts, site: &Parts) {
     if has_image(job) {
         let mut added = site.body.env.clone();
-        added.retain(|name, _| !job.body.env.contains_key(name));
+        added.retain(|name, _| !job.body.env.contains_key(name) && !name.ends_with("PATH"));
         merge(&mut job.body.container_env, &site.body.container_env);
         merge(&mut job.body.container_env, &added);
     }
@@ -248,5 +248,12 @@ mod tests {
             "gpu_ids": "uuid", "rank_variables": true, "env": { "A": "" }, "mail_types": [],
         }));
         assert_eq!(merged(own.clone(), site, &keys), own);
+    }
+
+    #[test]
+    fn an_image_keeps_its_search_paths_against_the_sites_variables() {
+        let site = spec(&json!({ "env": { "HF_HOME": "/hf", "PATH": "/opt/bin", "LD_LIBRARY_PATH": "/opt/lib" } }));
+        let job = merged(spec(&json!({ "image": "debian" })), site, &Vec::from_iter(KEYS));
+        assert_eq!(Vec::from_iter(job.body.unwrap().container_env.into_keys()), ["HF_HOME"]);
     }
 }
