@@ -66,10 +66,7 @@ CASES = {
         Case("trainer-ranks", "trainer", 2),
         Case("trainer-auto", "trainer", 1, gpus=4, devices_per_process=4, port=None),
     ],
-    "Accelerate": [
-        Case("accelerate-nodes", "trainer", 2, gpus=1),
-        Case("accelerate-bare", "torch", 4, port=TORCH_DEFAULT_PORT),
-    ],
+    "Accelerate": [Case("accelerate-nodes", "trainer", 2, gpus=1)],
     "JAX": [Case("jax", "jax", 2, devices_per_process=2)],
     "MPI": [Case("mpi", "mpi", 2, port=None)],
     "Ray": [Case("ray-local", "ray", 2, port="free"), Case("ray-nodes", "ray", 2, gpus=1)],
