@@ -32,7 +32,7 @@ impl MissingEnvironment {
     /// Why the job fails, and how to proceed.
     pub fn refusal(&self, node: &str) -> String {
         format!(
-            "{}; install it at the same path there, or use the node's programs with --export none \
+            "{}; install it at the same path there, or take it out of your PATH to use the node's programs \
              (python=\"python3\" for an Executor)",
             self.describe(node)
         )

@@ -21,7 +21,11 @@ PROVIDED = re.compile(
 )
 # No script names these, and without them a job still runs, but perhaps over TCP.
 FABRIC_SETTING = re.compile("(NCCL|FI|UCX)_(?!(.*_)?(VERSION|HOME|ROOT|DIR)$).*")
-SECRET_NAME = re.compile(".*SECRET.*|.*(TOKEN|KEY|PASSWORD|PASSWD|_PASS|_PAT|_AUTH)", re.IGNORECASE)
+SECRET_NAME = re.compile(
+    ".*(SECRET|PASSW|PASSPHRASE|CREDENTIAL|CONNECTION_STRING).*|.*TOKEN"
+    "|(.*_)?(TOKEN|KEYS?|APIKEY|PASS|PWD|PAT|AUTH|CREDS|COOKIE|DSN|WEBHOOK)(_.*)?",
+    re.IGNORECASE,
+)
 # With these, a job chooses or makes its own environment.
 MANAGERS = ("uv", "pixi", "poetry", "conda", "micromamba", "venv", "virtualenv")
 
@@ -77,13 +81,13 @@ def _needs_consent(name: str, submission: Mapping[str, Any]) -> bool:
 
 def _of_single_rank(scripts: Scripts) -> dict[str, str]:
     """A job with one rank has no rank variables, and a shell would silently take one that it expects for empty."""
-    found = {}
     for shell in scripts.shells:
         for name in read_by_shell(shell).intersection(RANK_VARIABLES):
             is_optional = re.search(rf'\$\{{{name}:?[-+=]|(\[|-[nzv]) "?\$?\{{?{name}[}}" ]*[];&|\n]', shell)
             if not is_optional:
-                found[name] = "1" if name.endswith("WORLD_SIZE") else "0"
-    return found
+                # Programs that find one of them expect the others.
+                return {it: "1" if it.endswith("WORLD_SIZE") else "0" for it in RANK_VARIABLES}
+    return {}
 
 
 def _check_uses_active_environment(scripts: Scripts, env: Mapping[str, str]) -> None:

@@ -2,6 +2,7 @@
 
 pub mod excerpt;
 pub mod file;
+pub(crate) mod shell_parts;
 pub mod shell_script;
 pub(crate) mod slips;
 pub(crate) mod stdin;

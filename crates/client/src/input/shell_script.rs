@@ -12,7 +12,7 @@ const BEFORE: [&str; 12] = ["if", "then", "else", "elif", "while", "until", "do"
 /// Expressions for the script's working directory.
 const START: [&str; 4] = ["$(pwd)", "`pwd`", "${PWD}", "$PWD"];
 /// What may follow the last work of a script without waiting for it.
-const QUICK: [&str; 11] = ["echo", "printf", "date", "disown", "exit", "true", ":", "done", "fi", "esac", "}"];
+const QUICK: [&str; 12] = ["cd", "echo", "printf", "date", "disown", "exit", "true", ":", "done", "fi", "esac", "}"];
 /// Commands too short to delay a `trap` noticeably.
 const SHORT: [&str; 4] = ["sleep", "kill", "test", "["];
 /// Programs that interpret the words behind them, as a shell does.

@@ -7,11 +7,32 @@ use super::shell_script::{code, is_part, named};
 /// How a shell script asks whether a variable is set.
 const TESTS: [&str; 7] = ["[ -n", "[ -z", "[ -v", "test -n", "test -z", "[ ! -z", "["];
 
+/// All variables that a shell script expands, also in arithmetic. It may have set them itself.
+pub fn expanded_by_shell(text: &str) -> BTreeSet<&str> {
+    let mut names = BTreeSet::new();
+    for line in text.lines().map(code) {
+        names.extend(expansions(line));
+        names.extend(in_arithmetic(line));
+    }
+    names
+}
+
+/// The names within `((` and `))`, which need no `$`.
+fn in_arithmetic(line: &str) -> impl Iterator<Item = &str> {
+    let expressions = line.split("((").skip(1).filter_map(|rest| Some(rest.split_once("))")?.0));
+    expressions.flat_map(|text| text.split(|c: char| !is_part(c))).filter(|word| is_name(word))
+}
+
+fn is_name(word: &str) -> bool {
+    word.starts_with(|first: char| !first.is_ascii_digit())
+}
+
 /// The variables that a shell script reads before it sets them. `LR=${LR:-0.1}` reads the user's own value.
 pub fn by_shell(text: &str) -> BTreeSet<&str> {
     let mut read = BTreeSet::new();
     let mut set = BTreeSet::new();
     for line in text.lines().map(code) {
+        read.extend(in_arithmetic(line).filter(|name| !set.contains(name)));
         let mut previous = "";
         for word in line.split(|c: char| c.is_whitespace() || ";&|".contains(c)).filter(|word| !word.is_empty()) {
             read.extend(expansions(word).filter(|name| !set.contains(name)));
@@ -37,10 +58,11 @@ pub fn expected_by_shell(text: &str) -> BTreeSet<&str> {
 fn expansions(word: &str) -> impl Iterator<Item = &str> {
     let places = word.match_indices('$').filter(|(at, _)| !word[..*at].ends_with('\\'));
     let names = places.map(|(at, _)| named(&word[at + 1..]).1);
-    names.filter(|name| name.starts_with(|first: char| !first.is_ascii_digit()))
+    names.filter(|name| is_name(name))
 }
 
-fn is_optional(text: &str, name: &str) -> bool {
+/// Whether a shell script has a default for the variable, or tests whether it is set.
+pub fn is_optional(text: &str, name: &str) -> bool {
     text.match_indices(name).any(|(at, _)| {
         let before = &text[..at];
         let after = &text[at + name.len()..];
@@ -60,7 +82,8 @@ pub fn sources_a_file(text: &str) -> bool {
     for line in text.lines().map(code).filter(|line| !line.contains("/activate")) {
         let mut previous = ";";
         for word in line.split_whitespace() {
-            if word == "source" || word == "." && previous.ends_with([';', '&', '|']) {
+            let begins_command = previous.ends_with([';', '&', '|']) || ["then", "else", "do", "{"].contains(&previous);
+            if word == "source" || word == "." && begins_command {
                 return true;
             }
             previous = word;
@@ -79,7 +102,8 @@ pub fn by_python(text: &str) -> BTreeSet<&str> {
             let Some((name, after)) = rest[1..].split_once(quote) else { continue };
             let then = after.trim_start_matches([')', ']']).trim_start();
             let is_set = then.starts_with('=') && !then.starts_with("==");
-            if !is_set {
+            let is_comment = text[..at].rsplit('\n').next().is_some_and(|line| line.trim_start().starts_with('#'));
+            if !is_set && !is_comment {
                 read.insert(name);
             }
         }
@@ -106,6 +130,7 @@ mod tests {
             ("LR=$LR python3 train.py", "LR", "LR"),
             ("A=/x; ls ${A:-/data}", "", ""),
             ("ls $A; A=1", "A", "A"),
+            ("B=1\nx $((64 / A + B))", "A", "A"),
             ("if [ -n \"$A\" ]; then ls $A; fi; [[ -z ${B} ]] || ls $B; [ \"$C\" ]", "A B C", ""),
             ("[ \"$A\" = 0 ] && mpirun -n $B; echo ${C:0:2} ${D:?}", "A B C D", "A B C D"),
         ] {
@@ -119,7 +144,7 @@ mod tests {
         for (text, read) in [
             ("os.environ['A'], os.getenv(\"B\")", "A B"),
             ("os.environ['A'] = '1'; os.environ.get( 'B', 'x') == 'y'", "B"),
-            ("os.environ[name]", ""),
+            ("os.environ[name]\n  # os.environ['A']", ""),
         ] {
             assert_eq!(joined(by_python(text)), read, "{text}");
         }

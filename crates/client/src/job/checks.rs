@@ -1,5 +1,6 @@
 //! What `ares submit`, `run`, `dev` and `service deploy` do with a job before anything is sent.
 
+use job_runtime::variables::RANK_VARIABLES;
 use proto::v1;
 
 use super::scripts::Scripts;
@@ -47,9 +48,13 @@ pub fn check_resubmission(job: &JobArgs, spec: &v1::JobSpec) -> Result<(), Failu
 }
 
 fn add_variables(job: &JobArgs, spec: &mut v1::JobSpec, scripts: &Scripts) -> Result<(), Failure> {
+    let gpus = spec.shape.as_ref().map_or(0, |shape| shape.gpus_per_rank.max(shape.most_gpus_per_rank));
     let body = spec.body.get_or_insert_default();
-    if job.has_default_rank_variables() {
-        needed_variables::add_single_rank(body, scripts);
+    // A value that the user has given would be replaced.
+    let sets_own_rank = RANK_VARIABLES.iter().any(|name| body.env.contains_key(*name));
+    if job.has_default_rank_variables() && !sets_own_rank && needed_variables::expects_rank_variables(scripts, gpus > 1)
+    {
+        body.auto_rank_variables = false;
     }
     if job.exports_nothing_unasked()? {
         return Ok(());

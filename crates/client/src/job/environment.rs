@@ -198,8 +198,8 @@ pub(super) fn check_uses_active_environment(body: &proto::v1::Body, scripts: &Sc
     };
     let problem = format!("an upload does not get your active environment, so the job would run another {program}");
     Err(Failure::usage(problem).advise(format!(
-        "start the command with uv run, add --export {root} if the nodes see the environment, or add --export none to \
-         use the nodes' own"
+        "start the command with uv run, add --export {root} if the nodes see the environment, or deactivate it to use \
+         the nodes' own"
     )))
 }
 

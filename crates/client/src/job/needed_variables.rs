@@ -8,7 +8,7 @@ use proto::v1;
 use super::scripts::{Script, Scripts};
 use super::{environment, python_path};
 use crate::exit::Failure;
-use crate::input::{shell_script, variable_reads};
+use crate::input::{shell_parts, shell_script, variable_reads};
 use crate::lint::script_startup::is_login_shell;
 
 /// Variables such as `DISPLAY`, which are meaningless on another host.
@@ -18,8 +18,11 @@ const OF_THE_SESSION: [&str; 7] =
 const FABRIC_PREFIXES: [&str; 3] = ["NCCL_", "FI_", "UCX_"];
 /// Images and environment modules set such variables to describe an installation.
 const INSTALLATION_SUFFIXES: [&str; 4] = ["_VERSION", "_HOME", "_ROOT", "_DIR"];
-/// The last words of the names of secrets, as in `HF_TOKEN`, `AWS_SECRET_ACCESS_KEY` and `PGPASSWORD`.
-const SECRET_SUFFIXES: [&str; 8] = ["TOKEN", "KEY", "SECRET", "PASSWORD", "PASSWD", "_PASS", "_PAT", "_AUTH"];
+/// Words in the names of secrets, as in `HF_TOKEN_WRITE` and `MYSQL_PWD`.
+const SECRET_WORDS: [&str; 12] =
+    ["TOKEN", "KEY", "KEYS", "APIKEY", "PASS", "PWD", "PAT", "AUTH", "CREDS", "COOKIE", "DSN", "WEBHOOK"];
+/// These also count within a word, as in `PGPASSWORD`.
+const SECRET_PARTS: [&str; 5] = ["SECRET", "PASSW", "PASSPHRASE", "CREDENTIAL", "CONNECTION_STRING"];
 
 /// `own` has the user's variables that mean the same on another machine.
 ///
@@ -29,7 +32,14 @@ pub(super) fn add(spec: &mut v1::JobSpec, scripts: &Scripts, own: &BTreeMap<Stri
     let may_leave = spec.abroad.is_some();
     let has_image = !spec.image.is_empty();
     let body = spec.body.get_or_insert_default();
-    let mut read = read_by(body, scripts);
+    let surely_read = surely_read_by(body, scripts);
+    let mut read = surely_read.clone();
+    for script in scripts.all() {
+        read.extend(variable_reads::by_python(&script.text).into_iter().map(str::to_owned));
+        if script.is_shell {
+            read.extend(variable_reads::expanded_by_shell(&script.text).into_iter().map(str::to_owned));
+        }
+    }
     if !has_image && scripts.words(body).iter().any(|word| is_python(word)) {
         read.insert(python_path::VARIABLE.to_owned());
     }
@@ -41,7 +51,7 @@ pub(super) fn add(spec: &mut v1::JobSpec, scripts: &Scripts, own: &BTreeMap<Stri
         let needs_consent = may_leave || is_secret(name, value);
         if !needs_consent && (read.contains(name) || is_fabric_setting(name)) {
             body.env.insert(name.clone(), value.clone());
-        } else if read.contains(name) && !value.is_empty() && !may_set_itself(body, scripts, name) {
+        } else if surely_read.contains(name) && !value.is_empty() && !may_set_itself(body, scripts, name) {
             withheld.push(name.as_str());
         }
     }
@@ -49,25 +59,40 @@ pub(super) fn add(spec: &mut v1::JobSpec, scripts: &Scripts, own: &BTreeMap<Stri
         return Ok(());
     }
     let rule = if may_leave { "a partner cluster gets no variable" } else { "a secret is not sent" };
-    Err(Failure::usage(format!("the job reads {}, but {rule} unless you ask", withheld.join(", ")))
-        .advise(format!("add --export {}, or --export none to run without", withheld.join(","))))
+    Err(Failure::usage(format!("the job reads {}, but {rule} unless you ask", withheld.join(", "))).advise(format!(
+        "add --export {}, or -e {}= to run without",
+        withheld.join(","),
+        withheld.join("= -e ")
+    )))
 }
 
-/// A job with a single rank has no rank variables by default. A shell would silently take one that its script expects
-/// for empty, so the job gets those. With several ranks, the node replaces the values.
-pub(super) fn add_single_rank(body: &mut v1::Body, scripts: &Scripts) {
-    for script in scripts.all().filter(|script| script.is_shell) {
-        for name in variable_reads::expected_by_shell(&script.text) {
-            if RANK_VARIABLES.contains(&name) {
-                let value = if name.ends_with("WORLD_SIZE") { "1" } else { "0" };
-                body.env.entry(name.to_owned()).or_insert_with(|| value.to_owned());
-            }
-        }
+/// Whether a job with a single rank should get the rank variables after all, since its scripts would take a missing one
+/// for empty and go on. They do harm only with several GPUs, where the evidence must be stronger.
+pub(super) fn expects_rank_variables(scripts: &Scripts, has_several_gpus: bool) -> bool {
+    if !has_several_gpus && scripts.mention("init_process_group") {
+        return true;
+    }
+    scripts.started().any(|script| RANK_VARIABLES.iter().any(|name| expects(script, name, has_several_gpus)))
+}
+
+fn expects(script: &Script, name: &str, has_several_gpus: bool) -> bool {
+    let text = &script.text;
+    match (script.is_shell, has_several_gpus) {
+        (true, true) => variable_reads::expected_by_shell(&shell_parts::work(text)).contains(name),
+        (true, false) => variable_reads::by_shell(text).contains(name) && !has_default(text, name),
+        // `os.environ.get("RANK") == "0"`
+        (false, true) => text.replace(['"', '\'', ' '], "").contains(&format!("({name})==")),
+        (false, false) => variable_reads::by_python(text).contains(name),
     }
 }
 
-fn read_by(body: &v1::Body, scripts: &Scripts) -> BTreeSet<String> {
-    let mut read: BTreeSet<&str> = scripts.all().flat_map(Script::variables).collect();
+fn has_default(text: &str, name: &str) -> bool {
+    [":-", "-", ":=", "="].iter().any(|operator| text.contains(&format!("${{{name}{operator}")))
+}
+
+/// Without those of imported modules, and those that a script may have set.
+fn surely_read_by(body: &v1::Body, scripts: &Scripts) -> BTreeSet<String> {
+    let mut read: BTreeSet<&str> = scripts.started().flat_map(Script::variables).collect();
     // `python3 -c TEXT`
     read.extend(body.argv.iter().flat_map(|word| variable_reads::by_python(word)));
     read.into_iter().map(str::to_owned).collect()
@@ -94,7 +119,10 @@ fn is_fabric_setting(name: &str) -> bool {
 fn is_secret(name: &str, value: &str) -> bool {
     let name = name.to_uppercase();
     let is_url_with_login = value.split_once("://").is_some_and(|(_, rest)| rest.contains('@'));
-    is_url_with_login || name.contains("SECRET") || SECRET_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+    is_url_with_login
+        || name.ends_with("TOKEN")
+        || SECRET_PARTS.iter().any(|part| name.contains(part))
+        || name.split('_').any(|word| SECRET_WORDS.contains(&word))
 }
 
 /// Whether the job's own command, a file that it sources or a profile may give the variable a value.
@@ -113,7 +141,12 @@ fn may_set_itself(body: &v1::Body, scripts: &Scripts, name: &str) -> bool {
 mod tests {
     use super::*;
 
-    const FILES: [(&str, &str); 4] = [
+    const FILES: [(&str, &str); 9] = [
+        ("sub/inner.py", "from . import settings"),
+        ("sub/settings.py", "os.getenv('DATA'), os.getenv('HF_TOKEN')"),
+        ("sub/go.sh", "cd \"$(dirname \"$0\")\"; python3 inner.py"),
+        ("first.py", "if os.environ.get(\"RANK\") == '0': save()"),
+        ("ddp.py", "dist.init_process_group()"),
         ("lr.py", "os.environ.get('LR', '1e-3')"),
         ("hub.py", "os.environ['HF_TOKEN']"),
         ("train.sh", "#!/bin/sh\necho ${LR:-1} $DATA"),
@@ -122,6 +155,7 @@ mod tests {
 
     fn job(line: &str) -> (v1::JobSpec, Scripts) {
         let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("sub")).unwrap();
         for (name, text) in FILES {
             std::fs::write(dir.path().join(name), text).unwrap();
         }
@@ -150,6 +184,12 @@ mod tests {
             ("python3 lr.py", Some("LR NCCL_ALGO PYTHONPATH")),
             ("sh -c 'cd . && python3 lr.py'", Some("LR NCCL_ALGO PYTHONPATH")),
             ("python3 -c 'os.getenv(\"LR\")'", Some("LR NCCL_ALGO PYTHONPATH")),
+            ("python3 -m lr", Some("LR NCCL_ALGO PYTHONPATH")),
+            ("python3 -m sub.inner", Some("DATA NCCL_ALGO PYTHONPATH")),
+            ("bash sub/go.sh", Some("DATA NCCL_ALGO PYTHONPATH")),
+            ("sh -c 'cd sub && python3 inner.py'", Some("DATA NCCL_ALGO PYTHONPATH")),
+            ("sh -c 'python3 ${ROOT}/lr.py'", Some("LR NCCL_ALGO PYTHONPATH")),
+            ("sh -c 'if debug; then LR=1; fi; x $LR $((DATA * 2))'", Some("DATA LR NCCL_ALGO")),
             ("python3 hub.py", None),
             ("sh -c 'psql $DB'", None),
             ("sh -c 'HF_TOKEN=$HF_TOKEN train'", None),
@@ -174,11 +214,27 @@ mod tests {
     }
 
     #[test]
-    fn a_single_rank_gets_only_the_rank_variables_that_its_shell_expects() {
-        let (spec, scripts) = job("sh -c '[ $RANK = 0 ] && echo $WORLD_SIZE ${LOCAL_RANK-unset}'");
-        let mut body = spec.body.unwrap();
-        add_single_rank(&mut body, &scripts);
-        let wanted = [("RANK", "0"), ("WORLD_SIZE", "1")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        assert_eq!(body.env, wanted.into());
+    fn a_single_rank_gets_the_rank_variables_if_its_scripts_would_miss_them() {
+        for (line, with_one_gpu, with_several) in [
+            ("sh -c '[ $RANK = 0 ] && save'", true, true),
+            ("sh -c 'train --batch $((64 / WORLD_SIZE))'", true, true),
+            ("python3 first.py", true, true),
+            ("python3 ddp.py", true, false),
+            ("sh -c 'echo $LOCAL_RANK'", true, false),
+            ("sh -c 'if [ -n \"$RANK\" ]; then x $RANK; fi'", true, false),
+            ("sh -c 'x ${LOCAL_RANK-unset}'", false, false),
+            ("python3 lr.py", false, false),
+        ] {
+            let (_, scripts) = job(line);
+            assert_eq!(expects_rank_variables(&scripts, false), with_one_gpu, "{line}");
+            assert_eq!(expects_rank_variables(&scripts, true), with_several, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_secret_is_known_by_any_word_of_its_name() {
+        let secrets = "HF_TOKEN_WRITE OPENAI_API_KEY_2 API_KEYS MYSQL_PWD PGPASSWORD SLACK_WEBHOOK_URL GCP_CREDENTIALS";
+        assert!(secrets.split(' ').all(|name| is_secret(name, "x")));
+        assert!(!"MAX_TOKENS DATA_PATH NUM_PASSES TOKENIZER AUTHOR".split(' ').any(|name| is_secret(name, "x")));
     }
 }

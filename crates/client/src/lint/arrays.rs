@@ -3,7 +3,8 @@
 use super::unexpanded_variables::in_shell;
 use super::{Submission, refuse};
 use crate::exit::Failure;
-use crate::input::shell_script::{self, code, plain};
+use crate::input::shell_parts;
+use crate::input::shell_script::{self, plain};
 
 const INDEX: &str = "$ARES_TASK_INDEX";
 
@@ -18,7 +19,7 @@ pub(super) fn check_items(job: &Submission) -> Result<(), Failure> {
         return refuse("{} is not a placeholder", way);
     }
     let Some(shell) = job.scripts.direct().next().filter(|script| script.is_shell) else { return Ok(()) };
-    let text = shell.text.lines().map(code).collect::<Vec<_>>().join("\n");
+    let text = shell_parts::top_level(&shell.text);
     // After `sh -c SCRIPT`, the first word is the name of the script.
     let lacks_name = shell_script::scripts(argv).next().is_some_and(|at| at + 1 == argv.len());
     let add_name = "add a dummy argument, such as sh, after the quoted script";
@@ -45,6 +46,16 @@ pub(super) fn check_index(job: &Submission) -> Result<(), Failure> {
     if !may_have_equal_tasks(job) {
         return Ok(());
     }
+    for script in &job.scripts.typed {
+        // Within double quotes, the user's own shell has expanded the variable.
+        if let Some(option) = script.text.split_whitespace().find(|word| is_empty_argument(word)) {
+            let way = format!("put the script in single quotes, so that it keeps its {INDEX}; or write {option}''");
+            return refuse(format!("{option} has no value, so all tasks would do the same work"), way);
+        }
+    }
+    if !job.scripts.typed.is_empty() {
+        return Ok(());
+    }
     let argv = &job.body.argv;
     let problem = if plain(argv).any(is_placeholder) {
         "{} is not a placeholder"
@@ -55,7 +66,10 @@ pub(super) fn check_index(job: &Submission) -> Result<(), Failure> {
         return Ok(());
     };
     let filled: Vec<String> = argv.iter().map(|word| with_index(word)).collect();
-    refuse(problem, format!("to pass the task's index, use: {}", in_shell(&filled)))
+    refuse(
+        problem,
+        format!("if that is intended, start it with sh -c. To pass the task's index, use: {}", in_shell(&filled)),
+    )
 }
 
 /// The note about a program that shows no sign of reading its task's index. A module may read it, and equal tasks are
@@ -74,7 +88,7 @@ pub(super) fn equal_tasks_note(job: &Submission) -> Option<String> {
 }
 
 fn may_have_equal_tasks(job: &Submission) -> bool {
-    job.spec.array.is_some() && !job.is_sweep() && job.scripts.typed.is_empty() && !reads_task_variables(job)
+    job.spec.array.is_some() && !job.is_sweep() && !reads_task_variables(job)
 }
 
 fn reads_task_variables(job: &Submission) -> bool {

@@ -8,7 +8,7 @@ use job_runtime::script::{first_line, has_crlf};
 
 use super::{Submission, refuse};
 use crate::exit::Failure;
-use crate::input::{shell_script, variable_reads};
+use crate::input::{shell_parts, shell_script, variable_reads};
 use crate::job::scripts::Script;
 use crate::output::humanize::{quoted, signal_name};
 
@@ -24,7 +24,8 @@ pub(super) fn check(job: &Submission) -> Result<(), Failure> {
         if shell.text.split_inclusive('\n').next().is_some_and(|line| line.ends_with("\r\n")) {
             return refuse_windows_line_ends(name);
         }
-        if shell_script::ends_before_its_work(&shell.text) {
+        let waits_at_exit = shell.text.lines().any(|line| line.contains("trap ") && line.contains("wait"));
+        if shell_script::ends_before_its_work(&shell_parts::commands(&shell.text)) && !waits_at_exit {
             let problem = format!("{name} exits while a background command (&) is running, which would kill it");
             return refuse(problem, "remove the &, or add wait as the last line");
         }
@@ -61,7 +62,12 @@ fn check_set_up(job: &Submission, shell: &Script) -> Result<(), Failure> {
     if is_set_up {
         return Ok(());
     }
-    for program in shell_script::programs(text) {
+    for line in shell_parts::commands(text).lines() {
+        // An indented command depends on a condition, and one with `||` may fail.
+        let Some((program, arguments)) = line.split_once(' ') else { continue };
+        if line.contains("||") {
+            continue;
+        }
         // `--export all` includes the functions that bash exports.
         if job.body.env.contains_key(&format!("BASH_FUNC_{program}%%")) {
             continue;
@@ -70,7 +76,7 @@ fn check_set_up(job: &Submission, shell: &Script) -> Result<(), Failure> {
             let way = "use #!/bin/bash -l, bash -l SCRIPT or bash -lc 'COMMAND'";
             return refuse(format!("{name} calls module, which needs a login shell"), way);
         }
-        if program == "conda" && text.contains("conda activate") && !text.contains("/activate") {
+        if program == "conda" && arguments.starts_with("activate") && !text.contains("/activate") {
             let problem = format!("{name} calls conda activate, but conda is not initialized in the job's shell");
             return refuse(problem, "remove it, and activate the environment before you submit");
         }

@@ -4,7 +4,7 @@ use job_runtime::own_binary;
 
 use super::{Submission, refuse};
 use crate::exit::Failure;
-use crate::input::{shell_script, variable_reads};
+use crate::input::{shell_parts, shell_script, variable_reads};
 use crate::job::environment::find_in_path;
 
 const INDEX: &str = "SLURM_ARRAY_TASK_ID";
@@ -49,10 +49,11 @@ const PROGRAMS: [(&str, &str); 8] = [
 
 /// A shell takes a variable that is not set for empty, and goes on. Other languages fail, or were written to do without.
 pub(super) fn check(job: &Submission) -> Result<(), Failure> {
-    for script in job.scripts.all() {
+    for script in job.scripts.started() {
+        let work = shell_parts::work(&script.text);
         let mut lacking = Vec::new();
-        if script.is_shell {
-            lacking.extend(variable_reads::expected_by_shell(&script.text));
+        if script.is_shell && !is_portable(&script.text) {
+            lacking.extend(variable_reads::expected_by_shell(&work));
         }
         // With its default, each task of an array would do the same work.
         let needs_index = job.spec.array.is_some() && !job.is_sweep() && !job.scripts.mention("ARES_TASK_");
@@ -64,11 +65,20 @@ pub(super) fn check(job: &Submission) -> Result<(), Failure> {
             let replacements: Vec<String> = lacking.iter().map(|name| replacement(name)).collect();
             return refuse(
                 format!("{} reads {}, which only a Slurm job has", script.name, lacking.join(", ")),
-                format!("submit it with sbatch (see ares slurm-links), or rewrite it: {}", replacements.join(", ")),
+                format!(
+                    "add an #SBATCH line and submit the script itself, give each a value with -e, or rewrite it: {}",
+                    replacements.join(", ")
+                ),
             );
         }
     }
     Ok(())
+}
+
+/// Whether a shell script was written to run without Slurm too.
+fn is_portable(text: &str) -> bool {
+    let names = variable_reads::expanded_by_shell(text);
+    names.iter().any(|name| name.starts_with("ARES_") || is_slurms(name) && variable_reads::is_optional(text, name))
 }
 
 fn is_slurms(name: &str) -> bool {

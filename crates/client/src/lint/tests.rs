@@ -111,7 +111,14 @@ fn a_script_that_would_go_wrong_in_a_job_is_refused() {
         ("--signal B:USR1 -- ./trap.sh", "--signal B:USR2 -- ./trap.sh"),
         ("-- sh -c 'cd $SLURM_SUBMIT_DIR'", "-- sh -c 'cd ${SLURM_SUBMIT_DIR:-.}'"),
         ("-- sh -c 'train $SLURM_PROCID'", "-- python3 either.py"),
-        ("-- sh -c 'echo $SLURM_JOB_ID'", "-e SLURM_JOB_ID=1 -- sh -c 'echo $SLURM_JOB_ID'"),
+        ("-- sh -c 'x $SLURM_JOB_ID'", "-e SLURM_JOB_ID=1 -- sh -c 'x $SLURM_JOB_ID'"),
+        ("-- sh -c 'echo a >$SLURM_JOB_ID'", "-- sh -c 'echo job $SLURM_JOB_ID'"),
+        ("-- sh -c 'x $SLURM_NNODES'", "-- sh -c 'if [ -n \"$SLURM_JOB_ID\" ]; then x $SLURM_NNODES; fi'"),
+        ("-- sh -c 'x ${SLURM_JOB_ID}'", "-- sh -c 'x ${ARES_JOB_ID:-$SLURM_JOB_ID}'"),
+        ("-- sh -c 'a & b & cd ..'", "-- sh -c 'trap wait EXIT; a &'"),
+        ("-- bash -c 'module purge'", "-- bash -c 'module load cuda || true'"),
+        ("-- bash -c 'conda activate x'", "-- bash -c 'if x; then . /opt/conda.sh; fi\nconda activate x'"),
+        ("-- sh slurm.sh", "-- cat slurm.sh"),
     ]);
 }
 
@@ -128,6 +135,11 @@ fn tasks_that_would_all_do_the_same_work_are_refused() {
         ("--each-line HERE/items -- python3 train.py {}", "--each-line HERE/items -- python3 train.py '{\"a\":{}}'"),
         ("--each-line HERE/indexed-items -- x", "--each-line HERE/items -- x"),
         ("--array 0-1 -- x --out 'run-$ARES_TASK_INDEX'", "--array 0-1 -- sh -c 'x --out run-$ARES_TASK_INDEX'"),
+        (
+            "--each-line HERE/items -- sh -c 'f() { x $1; }; f' sh",
+            "--each-line HERE/items -- sh -c 'f() { x; }; f $1' sh",
+        ),
+        ("--array 0-1 -- sh -c 'x --seed='", "--array 0-1 -- sh -c 'x --seed=$(draw) --tag=\"\"'"),
         ("--array 0-1 -- x --seed {}", "-- x --seed {}"),
         ("--array 0-1 -- python3 train.py --seed=", "--array 0-1 -- python3 index.py --prefix="),
         ("--array 0-1 -- x --seed ''", "--array 0-1 -- x"),
