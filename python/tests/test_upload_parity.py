@@ -97,12 +97,12 @@ FIXTURES = {
     "file times": Fixture(f"{RULES}; touch -d 2020-01-01 z; touch -d 2020-01-02 m; touch a", "make", "echo z"),
     "built extension": Fixture("put pkg/__init__.py pkg/_C.so; echo '*.so' >.gitignore", warning="pkg/_C.so"),
     "ignored directory": Fixture("put shards/a; echo shards >.gitignore", "true --data shards", warning="shards"),
-    "ignored directory by path": Fixture("put data/a/b; echo data >.gitignore", "true data/a", refusal="data"),
+    "ignored directory by path": Fixture("put data/a/b; echo data >.gitignore", "true data/a", warning="data"),
     "ignored directory in a script": Fixture(
-        "put data/a; echo data >.gitignore", "sh -c 'true\nls ./data'", refusal="data"
+        "put data/a; echo data >.gitignore", "sh -c 'true\nls ./data'", warning="data"
     ),
     "ignored link by path": Fixture(
-        "mkdir ../s; ln -s $PWD/../s data; echo data >.gitignore", "ls data/", refusal="data"
+        "mkdir ../s; ln -s $PWD/../s data; echo data >.gitignore", "ls data/", warning="data"
     ),
     "ignored search path": Fixture("put lib/a.py; echo lib >.gitignore", env={"PYTHONPATH": "./lib"}, refusal="lib"),
     "unneeded directory": Fixture("put d/a/b; echo d >.aresignore", "echo d/a", "echo d/a"),

@@ -93,7 +93,6 @@ fn an_ignored_link_to_a_data_set_is_named_and_its_advice_works() {
     let preview = |rest: &[&str]| upload(&cluster, "submit", &[&["--dry-run", "--"], rest].concat());
     preview(&["true"]).ok().says(&["the ignored link data."]);
     preview(&["cat", "data/sample"]).refused(2, &["`!/data`"]);
-    preview(&["ls", "data/"]).code(2);
     assert!(!preview(&["ls", "data"]).err.contains("outside the upload"));
 
     write(&cluster, ".aresignore", "!/data");

@@ -110,7 +110,8 @@ class _Job:
         scripts = (_read_script(start / it) for it in self.inputs if it.endswith((".py", ".sh")))
         text = "\n".join([" ".join(command), submission.get("script", ""), *scripts])
         self.words = re.findall(r"[\w-]+", re.sub(r"(?m)^[ \t]*#.*", "", text))
-        self.named_paths = [*self.inputs, *str(self.env.get("PYTHONPATH", "")).split(":")]
+        self.search_path = str(self.env.get("PYTHONPATH", "")).split(":")
+        self.named_paths = [*self.inputs, *self.search_path]
         self.project_files = list(self._project_files())
         self.possible_inputs = list(self.named_paths)
         for file in self.project_files:
@@ -144,8 +145,8 @@ class _Job:
                     yield os.path.relpath(file, self.start)
 
     def omitted_needs(self) -> Iterator[Path]:
-        """A word without a slash may be no path, as in `--report_to wandb`."""
-        if missing := self.missing([*self.project_files, *(it for it in self.named_paths if "/" in it)]):
+        """A directory that the command names may be for its output, so that is only warned about."""
+        if missing := self.missing([*self.project_files, *filter(None, self.search_path)]):
             for path in self.listing.omitted:
                 if (real := real_path(path)) and any(it.is_relative_to(real) for it in missing):
                     yield path.relative_to(self.root)

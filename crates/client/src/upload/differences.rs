@@ -165,8 +165,11 @@ impl<'a> Job<'a> {
 
     /// The words of the command and the entries of PYTHONPATH.
     fn named_paths(&self) -> impl Iterator<Item = &str> {
-        let imports = self.body.env.get("PYTHONPATH").into_iter().flat_map(|value| value.split(':'));
-        self.inputs.iter().map(String::as_str).chain(imports)
+        self.inputs.iter().map(String::as_str).chain(self.search_path())
+    }
+
+    fn search_path(&self) -> impl Iterator<Item = &str> {
+        self.body.env.get("PYTHONPATH").into_iter().flat_map(|value| value.split(':'))
     }
 
     /// With the paths above the project files that these name.
@@ -191,10 +194,10 @@ impl<'a> Job<'a> {
         existing.filter(is_missing).filter_map(|path| self.here.join(path).canonicalize().ok()).collect()
     }
 
-    /// A word without a slash may be no path, as in `--report_to wandb`.
+    /// A directory that the command names may be for its output, so that is only warned about.
     fn omitted_needs(&self) -> Vec<PathBuf> {
         let mut needed = self.project_files();
-        needed.extend(self.named_paths().filter(|word| word.contains('/')).map(PathBuf::from));
+        needed.extend(self.search_path().filter(|entry| !entry.is_empty()).map(PathBuf::from));
         let missing = self.missing(needed);
         if missing.is_empty() {
             return Vec::new();
