@@ -15,7 +15,24 @@ fn ares_submit_and_run_treat_a_script_as_sbatch_does() {
     the_job_is_that_of_sbatch(&site);
     it_runs_once_with_srun(&site);
     the_project_supplies_defaults(&site);
+    the_user_chooses_what_is_exported(&site);
     what_cannot_work_is_refused(&site);
+}
+
+fn the_user_chooses_what_is_exported(site: &Site) {
+    site.script("job.sh", "#SBATCH -t 5\ncd /\necho ${LR-unset}\ntest -e \"$SLURM_SUBMIT_DIR/job.sh\"");
+    let project = site.here.join("ares.toml");
+    for (file, option, wanted) in [
+        ("", "--export=PATH", "0.5\n"),
+        ("", "--export=none", "unset\n"),
+        ("export = 'none'", "--nice=1", "unset\n"),
+        ("", "--upload=.", "0.5\n"),
+    ] {
+        std::fs::write(&project, file).expect("a file");
+        assert_eq!(ares(site, &["run", option, "job.sh"]).ok().out, wanted, "{file} {option}");
+    }
+    std::fs::remove_file(project).expect("it is there");
+    ares(site, &["submit", "--anywhere", "job.sh"]).code(2);
 }
 
 /// A user who has no links, and one variable.

@@ -4,9 +4,11 @@ use api_model::request::Gpus;
 use client::connect::{client, runtime};
 use client::exit::Failure;
 use client::global::Global;
+use client::job::environment::chosen_export;
 use client::job::{FileContext, JobArgs};
 use client::submit::directives::{Directive, merged};
 use client::submit::job_file::{Caller, SlurmScript};
+use job_runtime::steps::task_setup::OVERRIDE_PREFIX;
 
 use super::{check_clusters, sbatch};
 use crate::error::SlurmError;
@@ -57,6 +59,7 @@ pub fn job(script: SlurmScript, context: FileContext, global: &Global) -> Result
     check_clusters(&line)?;
     check_sbatch_modes(&line, caller)?;
     let native_gpus = take_native_gpus(&mut line);
+    let has_own_export = line.has("export");
     for (ours, theirs) in REPLACING {
         if overrides.iter().any(|it| it.option == ours) {
             line.remove(theirs);
@@ -78,7 +81,7 @@ pub fn job(script: SlurmScript, context: FileContext, global: &Global) -> Result
         program.words.retain(|word| !word.starts_with("--stdout="));
     }
     if has_own_directory {
-        program.words.push("--env=SLURM_SUBMIT_DIR=.".to_owned());
+        program.words.push(format!("--env={OVERRIDE_PREFIX}SLURM_SUBMIT_DIR=${{PWD}}"));
     }
     let client = client(global)?;
     let mut translation = runtime()?.block_on(async {
@@ -92,12 +95,35 @@ pub fn job(script: SlurmScript, context: FileContext, global: &Global) -> Result
         translation.words.push(word);
     }
     overrides.retain(|it| it.option != "ranks-per-node");
+    if !has_own_export {
+        translation.words.retain(|word| word != "--export=all");
+        let options = merged(vec![defaults.clone(), overrides.clone()]);
+        overrides.extend(whole_environment(&options, &context)?);
+    }
     let translated = translation.words.into_iter().map(Directive::of_word).collect();
     translation.words = merged(vec![defaults, translated, overrides]).into_iter().flat_map(|it| it.words).collect();
     let mut job = translation.parse(&program.command)?;
     job.context = context;
     job.attach(program.script)?;
     Ok(job)
+}
+
+/// The option that exports all variables, as sbatch does, unless the user has chosen `none` here or in a setting.
+fn whole_environment(options: &[Directive], context: &FileContext) -> Result<Option<Directive>, Failure> {
+    let named = options.iter().filter(|it| it.option == "export").flat_map(Directive::values).last();
+    let project = context.project.as_ref().map_or("", |project| &project.export);
+    if chosen_export(named.as_deref(), project)?.is_none() {
+        return Ok(None);
+    }
+    let may_leave = options.iter().any(|it| ["anywhere", "cluster", "region"].contains(&it.option.as_str()));
+    match named {
+        Some(_) if may_leave => Ok(None),
+        None if may_leave => {
+            Err(Failure::usage("a script with #SBATCH lines would send all your variables to a partner")
+                .advise("name those that it needs with --export, or add --export all"))
+        }
+        named => Ok(Some(Directive::of_word(format!("--export=all,{}", named.unwrap_or_default())))),
+    }
 }
 
 /// Splits options of Ares into those that become sbatch's, and the others.
