@@ -12,6 +12,7 @@ import importlib.util
 import json
 import os
 import pickle
+import random
 import site
 import sys
 import sysconfig
@@ -124,6 +125,9 @@ class _Walk:
             return (type(it), sorted(it, key=identity))
         if isinstance(it, CodeType):
             return _instructions(it)
+        if it is getattr(random.random, "__self__", None):
+            # The functions of `random` are methods of this generator, which each run seeds anew.
+            return ("random",)
         if (torch := sys.modules.get("torch")) and isinstance(it, torch.Tensor) and it.layout == torch.strided:
             # Its pickle has its address.
             data = it.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
