@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 
 use api_model::request::{Input, Items, JobRequest, NeedsLevel, downgrade, field_key, is_boolean_word, job_inputs};
+use job_runtime::variables::RANK_VARIABLES;
 use proto::{reason, v1};
 use serde::Deserialize;
 use serde_json::Value;
@@ -19,6 +20,9 @@ pub(crate) async fn job_spec(
 ) -> Result<v1::JobSpec, Problem> {
     request.items = verbatim_items(body_text)?;
     let validation = validate(&request);
+    if request.rank_variables.is_none() && request.auto_rank_variables.is_none() && expands_rank_variable(&request) {
+        request.auto_rank_variables = Some(false);
+    }
     let mut spec = request.into_spec();
     if let Some(body) = spec.body.as_mut() {
         body.inputs = expand_arrays(rpc, std::mem::take(&mut body.inputs)).await?;
@@ -29,6 +33,14 @@ pub(crate) async fn job_spec(
         check_level(spec.level_requirements(), level)?;
     }
     validation.map(|()| spec)
+}
+
+/// A job with a single rank has no rank variables by default, and its shell would silently take them for empty.
+fn expands_rank_variable(request: &JobRequest) -> bool {
+    let mut texts = request.command.iter().chain([&request.script]);
+    texts.any(|text| {
+        RANK_VARIABLES.iter().any(|name| text.contains(&format!("${name}")) || text.contains(&format!("${{{name}}}")))
+    })
 }
 
 /// Replaces each array by its tasks. The submission itself reports a job that cannot be read.
