@@ -197,5 +197,4 @@ class Workload:
             return [*options, f"--ranks-per-node={tasks}", "--", *shlex.split(command)]
         script = directory / "batch.sh"
         script.write_text(f"{BATCH_SCRIPT}export SLURM_NTASKS={tasks * nodes}\n{command}\n")
-        # The output stays in the log, where the checks read it.
-        return [*options, "--stdout=", str(script)]
+        return [*options, str(script)]

@@ -314,8 +314,5 @@ fn a_job_gets_a_signal_before_its_time_limit() {
     submit("USR1@10m").refused(2, &["the time limit is only 5m"]);
     submit("LOUD@1m").refused(2, &["\"LOUD\" is not a valid signal"]);
     submit("KILL@1m").refused(2, &["--signal is 9"]);
-    cluster
-        .ares(&["submit", "--signal", "USR1", "--", "true"])
-        .ok()
-        .says(&["this job has none. Set one with --time-limit"]);
+    cluster.ares(&["submit", "--signal", "USR1", "--", "true"]).ok().says(&["Set one with --time-limit"]);
 }

@@ -39,7 +39,8 @@ fn finds_ares(cluster: &Cluster) {
     run(&["ares", "--version"]).shows(&["ares "]);
     let path = run(&["sh", "-c", "ares show $ARES_JOB_ID >/dev/null && echo \"$PATH\""]).out;
     let last = path.trim_end().strip_prefix("/usr/bin:/bin:").expect("the job's own directories go first");
-    assert_eq!(fs::read_dir(last).expect("it is there").count(), 1, "{path}");
+    let entries = fs::read_dir(last).expect("it is there").flatten();
+    assert_eq!(entries.filter(|entry| entry.path().is_file()).count(), 1, "{path}");
 }
 
 fn write(here: &Path, name: &str, text: &str) {

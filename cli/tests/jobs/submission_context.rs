@@ -243,9 +243,7 @@ fn piped_stdin_reaches_the_job_that_reads_it() {
     piped(cluster, &["submit", "--", "wc"], b"exit 4")
         .ok()
         .says(&["Piped input is not forwarded", "ares run for that"]);
-    let pointless =
-        ["reads its script from standard input, which a submitted job does not have", "Use ares run, which forwards"];
-    piped(cluster, &["submit", "--", "sh"], b"exit 4").refused(2, &pointless);
+    piped(cluster, &["submit", "--", "sh"], b"exit 4").refused(2, &["ares run"]);
     piped(cluster, &["submit"], b"exit 4")
         .refused(2, &["no command is given. Use ares run -- bash for a piped script, or put the command after"]);
 

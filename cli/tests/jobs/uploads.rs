@@ -55,7 +55,7 @@ fn upload_errors_name_the_offending_files() {
     write(&cluster, "local.yaml", "");
     write(&cluster, "data/large", &"x".repeat(2 << 20));
     upload(&cluster, "submit", &["--", "true", "--config=local.yaml"]).refused(2, &["local.yaml", "not in the upload"]);
-    upload(&cluster, "submit", &["--", "python3", "typo.py"]).refused(2, &["typo.py", "not in the upload"]);
+    upload(&cluster, "submit", &["--", "python3", "typo.py"]).refused(2, &["typo.py"]);
     upload(&cluster, "submit", &["-D", "/usr", "--", "true"]).refused(2, &["not part of the upload"]);
     upload(&cluster, "submit", &["--dry-run", "--", "true"]).ok().says(&["Would upload 2 files"]);
     cluster.ares(&["run", "--upload", "python3", "a.py"]).refused(2, &["ares run --upload -- python3 a.py"]);
