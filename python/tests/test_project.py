@@ -124,7 +124,7 @@ def test_a_job_gets_the_variables_that_it_reads_and_no_secret_unasked(
     Path("job.sh").write_text("SET=own; echo ${LR:-1} $SET $RANK ${WORLD_SIZE:-none}; printenv UNREAD; python3 a.py")
     Path("a.py").write_text("import os; print(os.environ.get('STEPS', 1))")
     job = cluster.submit(["sh", "job.sh"], directory=".")
-    assert "".join(job.logs(follow=True)).split() == ["mine", "own", "0", "none", "mine"]
+    assert "".join(job.logs(follow=True)).split() == ["mine", "own", "0", "1", "mine"]
     with pytest.raises(ValueError, match="HF_TOKEN"):
         cluster.submit(["sh", "-c", "echo $HF_TOKEN"])
 

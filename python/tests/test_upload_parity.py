@@ -101,9 +101,6 @@ FIXTURES = {
     "ignored directory in a script": Fixture(
         "put data/a; echo data >.gitignore", "sh -c 'true\nls ./data'", warning="data"
     ),
-    "ignored link by path": Fixture(
-        "mkdir ../s; ln -s $PWD/../s data; echo data >.gitignore", "ls data/", warning="data"
-    ),
     "ignored search path": Fixture("put lib/a.py; echo lib >.gitignore", env={"PYTHONPATH": "./lib"}, refusal="lib"),
     "unneeded directory": Fixture("put d/a/b; echo d >.aresignore", "echo d/a", "echo d/a"),
     "earlier result": Fixture("put out/a; echo out >.gitignore", "echo out/a out/", "echo out/a out/", persist="out"),

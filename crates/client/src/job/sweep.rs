@@ -17,7 +17,7 @@ const MAX_BODY_KIB: usize = 256;
 /// `--each-line`. Blank lines and comments are no tasks.
 pub fn parse_lines(source: &Source) -> Result<Items, Failure> {
     if [".csv", ".tsv"].iter().any(|extension| source.name.to_lowercase().ends_with(extension)) {
-        return Err(Failure::usage(format!("--each-line does not read tables such as {}", source.name)).advise(
+        return Err(Failure::usage(format!("--each-line does not read CSV or other tables, such as {}", source.name)).advise(
             "use --from-json for named parameters. If each line is a task's arguments, give the file another ending",
         ));
     }
