@@ -128,7 +128,7 @@ def fix_and_resubmit(lab: Lab) -> None:
     contains(error["message"], "TypeError")
     contains("\n".join(error["quote"]), f'fit.py", line {line},')
     ann.write("fit.py", good)
-    [again] = ann.json(f"resubmit {job} --upload")["submitted"]
+    [again] = ann.json(f"resubmit {job} --upload --afresh")["submitted"]
     ann.await_end(again)
     equal(fetch_model(ann, again), model(), "the model")
 
