@@ -60,6 +60,16 @@ impl Holder {
     }
 }
 
+impl Drop for Holder {
+    /// Without a code to deliver, the process would only go on waiting for the cluster after srun has failed.
+    fn drop(&mut self) {
+        if self.0.stdin.is_some() {
+            let _ = self.0.kill();
+            let _ = self.0.wait();
+        }
+    }
+}
+
 pub fn running_job(job_id: u64, global: &Global) -> Result<v1::Job, SlurmError> {
     let job = runtime()?.block_on(lookup::job(&client(global)?, job_id))?.filter(|job| !job.parts.is_empty());
     job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it is not running")))
