@@ -219,7 +219,8 @@ mod tests {
 
     /// Each file is NAME or NAME=CONTENT. A `*` marks a restored one.
     fn union_of(nodes: &[&str]) -> FileUnion {
-        let (mut union, mut digests) = (FileUnion::default(), Digests::default());
+        let mut union = FileUnion::default();
+        let mut digests = Digests::default();
         for (rank, files) in (0..).zip(nodes) {
             for text in files.split_whitespace() {
                 let (name, content) = text.split_once('=').unwrap_or((text, ""));

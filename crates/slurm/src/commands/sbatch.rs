@@ -143,7 +143,9 @@ pub(super) fn prepare(
     if let Some(links) = links {
         script.text = command_path::restore_after_profile(&script.text, links);
     }
-    if let Some(export) = line.value("export").filter(|_| !line.has("container-image")) {
+    if let Some(export) = line.value("export")
+        && !line.has("container-image")
+    {
         script.text = login_environment::import(&script.text, export);
     }
     let line = crate::container::standalone::wrap_script(line, &mut script.text)?;

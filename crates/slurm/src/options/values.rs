@@ -97,7 +97,9 @@ pub fn gpus(value: &str) -> (Option<&str>, u32) {
 
 /// Splits a value of `--export` at the commas outside quotes. As in Slurm, the quotes are kept.
 pub fn export_items(value: &str) -> Vec<&str> {
-    let (mut items, mut start, mut quote) = (Vec::new(), 0, None);
+    let mut items = Vec::new();
+    let mut start = 0;
+    let mut quote = None;
     for (at, c) in value.char_indices() {
         match (quote, c) {
             (Some(open), _) if open == c => quote = None,

@@ -153,7 +153,8 @@ pub fn in_their_words(text: &str) -> String {
         }
         let mut theirs = SAME.iter().filter(|(_, ours)| !ours.is_empty() && *ours == option).map(|(theirs, _)| *theirs);
         let is_the_same = theirs.clone().any(|theirs| theirs == option);
-        let other = theirs.next().filter(|_| !is_the_same);
+        let next = theirs.next();
+        let other = if is_the_same { None } else { next };
         other.map_or_else(|| word.to_owned(), |theirs| word.replacen(option, theirs, 1))
     };
     text.split(' ').map(word).collect::<Vec<_>>().join(" ")

@@ -243,7 +243,8 @@ impl v1::agents_server::Agents for Api {
         self.context()?;
         let machine = CallingMachine::from_request(&request);
         let v1::PinImageRequest { node_id, token, proposed } = request.into_inner();
-        let (node, token) = (NodeId(node_id), Token(token));
+        let node = NodeId(node_id);
+        let token = Token(token);
         self.replica.with_state(|state| machine.check(state, node))?;
         let mut pin = self.replica.with_state(|state| image_pin(state, node, token))?;
         if let Some(v1::ImagePin { digest, id }) = proposed

@@ -236,7 +236,8 @@ pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Res
     // One more than the page has, if there are that many.
     let mut files = Vec::new();
     if sources.len() == 1 {
-        let (mut pieces, mut seen) = (request(host, first, &params.path, true).await?, 0);
+        let mut pieces = request(host, first, &params.path, true).await?;
+        let mut seen = 0;
         while files.len() <= limit
             && let Some(piece) = first.call(pieces.message()).await?
         {
