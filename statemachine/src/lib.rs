@@ -31,7 +31,7 @@ pub mod storage;
 pub mod tenants;
 pub mod text;
 
-pub use apply::{LEVEL, RELEASED, REMOVED, TooNew};
+pub use apply::{FLOOR, LEVEL, RELEASED, REMOVED, TooNew};
 pub use command::{Cmd, Code, Command, Entry, Outcome, Rejection, Reply};
 pub use event::{Change, Compacted, Event};
 pub use id::*;

@@ -13,6 +13,7 @@ pub mod hostlist;
 pub mod lease;
 pub mod log_event;
 pub mod pending;
+pub mod release;
 pub mod removal;
 pub mod site;
 mod state;

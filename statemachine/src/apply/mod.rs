@@ -49,7 +49,7 @@ use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, pin_image, p
 use nodes::{drain, fencing, gpu_drain, gpu_health, partition, reachability, register, remove, reservation};
 use restore::reconcile;
 
-pub use crate::encoding::LEVEL;
+pub use crate::encoding::{FLOOR, LEVEL};
 pub use crate::nodes::status::{FENCING_ACTOR, RELEASED};
 
 /// The entry needs a newer binary. This replica must stop: if it skipped the entry, its state would differ from the
@@ -84,6 +84,12 @@ impl State {
         state.index.tenant_by_name.insert("default".into(), TenantId(0));
         state.queues.insert(QueueId(0), Queue { name: "default".into(), tenant: TenantId(0) });
         state
+    }
+
+    /// Whether this release's features are enabled. Otherwise a running cluster is at [`FLOOR`], the previous release's
+    /// level, so this is all that other crates need to ask.
+    pub fn is_at_latest_level(&self) -> bool {
+        self.meta.level >= LEVEL
     }
 
     /// [`State::apply_logged`] for an entry that was not read from a log. Tests and simulations apply entries this way,

@@ -7,10 +7,7 @@ use bincode::enc::write::Writer;
 use bincode::error::EncodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-/// The feature level of this binary; it does not know commands of a higher one. Each release that stores or answers
-/// anything new raises it by one.
-pub const LEVEL: u16 = 7;
+pub use vocabulary::release::{FLOOR, LEVEL};
 
 /// bincode 2 `standard()` (little-endian, variable-length integers), the only codec so far.
 pub const CODEC: u8 = 1;
