@@ -4,8 +4,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use client::agents::signal::{self, Target as SignalTarget};
-use client::connect::calls::{KILL_LEVEL, kill};
-use client::connect::feature_level::level;
+use client::connect::calls::kill;
 use client::connect::follow::Follower;
 use client::connect::{client, runtime, shown_user, user};
 use client::exit::{Failure, NOT_ALLOWED, NOT_FOUND};
@@ -139,10 +138,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         true => chosen()?.into_iter().map(target).collect(),
         false => named.iter().map(|named| (named.id, named.indexes.clone())).collect(),
     };
-    let kills = signal.is_some() && runtime.block_on(level(&client))? >= KILL_LEVEL;
-    if signal.is_some() && !kills {
-        eprintln!("scancel: warning: KILL needs feature level {KILL_LEVEL}; cancelling with the usual grace period");
-    }
+    let kills = signal.is_some();
     // Some programs take this line as the proof that it worked.
     for (job_id, _) in targets.iter().filter(|_| is_verbose) {
         eprintln!("scancel: Terminating job {job_id}");

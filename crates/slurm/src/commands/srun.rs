@@ -430,7 +430,7 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
     })
 }
 
-/// The job's cores per task. Only on request, since plain steps that ran side by side in 0.2.0 must not block each other.
+/// The job's cores per task. Only on request, since scripts rely on plain steps running side by side.
 fn inherited_cpus<T: std::str::FromStr>(line: &Line) -> Option<T> {
     variable("SLURM_CPUS_PER_TASK").filter(|_| line.has("exact") || line.has("exclusive"))?.parse().ok()
 }

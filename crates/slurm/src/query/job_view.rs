@@ -374,8 +374,8 @@ impl SlurmJob {
         if has > 0 { has } else { had.unwrap_or(requested) }
     }
 
-    /// Whether a finished attempt got cores or memory in proportion to its GPUs, and its record lacks the amounts. That
-    /// is so for jobs submitted below feature level 6.
+    /// Whether a finished attempt got cores or memory in proportion to its GPUs, and its record lacks the amounts, as
+    /// those that early releases stored do.
     pub fn had_a_share(&self) -> bool {
         let is_open = self.shape.cores_per_rank == 0 || self.shape.mem_mib_per_rank == 0;
         self.job.attempts.iter().any(|attempt| attempt.cores == 0) && self.gpus > 0 && is_open

@@ -66,7 +66,7 @@ impl Usage {
     pub fn without_cpu_of(mut self, steps: &[SrunStep]) -> Self {
         for usage in steps.iter().filter_map(SrunStep::complete_usage) {
             self.user_cpu_ms = self.user_cpu_ms.saturating_sub(usage.user_cpu_ms);
-            // Below feature level 6 a job's time is all recorded as user time.
+            // Records that early releases stored count all of a job's time as user time.
             let excess = usage.system_cpu_ms.saturating_sub(self.system_cpu_ms);
             self.system_cpu_ms = self.system_cpu_ms.saturating_sub(usage.system_cpu_ms);
             self.user_cpu_ms = self.user_cpu_ms.saturating_sub(excess);

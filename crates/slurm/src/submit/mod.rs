@@ -3,7 +3,6 @@
 pub mod batch_input;
 pub mod command_path;
 pub mod environment;
-mod exclusive;
 pub mod login_environment;
 pub mod request;
 mod segment;

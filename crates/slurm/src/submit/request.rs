@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use crate::query::accounts::Accounts;
 use client::array::{MAX_RANGES, read};
 use client::connect::calls::read_mode;
-use client::connect::feature_level::level;
 use client::connect::{shown_user, user};
 use client::exit::{Failure, in_one_line};
 use client::job::submission::{self, adapt_to_level};
@@ -22,7 +21,7 @@ use proto::{Client, v1};
 
 use super::size::Size;
 use super::translation::{self, counterparts, in_their_words};
-use super::{environment, exclusive, segment};
+use super::{environment, segment};
 use crate::error::SlurmError;
 use crate::format::times;
 use crate::options::constraint;
@@ -62,9 +61,8 @@ impl Translation {
 
 /// `name` is the default job name.
 pub async fn translate(client: &Client, line: &Line, name: &str) -> Result<Translation, SlurmError> {
-    let has_whole_nodes = line.has("exclusive") && level(client).await? >= 6;
-    let emulates_exclusive = line.has("exclusive") && !has_whole_nodes;
-    let needs_nodes = emulates_exclusive || line.has("segment") || Size::depends_on_cluster(line)?;
+    let has_whole_nodes = line.has("exclusive");
+    let needs_nodes = line.has("segment") || Size::depends_on_cluster(line)?;
     let partitions = partitions::all(client, needs_nodes).await?;
     // The last `--partition` wins, and may be a list.
     let named = line.value("partition").unwrap_or_default().split(',').map(str::trim);
@@ -80,7 +78,7 @@ pub async fn translate(client: &Client, line: &Line, name: &str) -> Result<Trans
     }
     match_case(client, &mut explicit).await?;
     let accounts = Accounts::load(client).await?;
-    // The cluster would choose the same account, but SLURM_JOB_ACCOUNT and --exclusive need it here.
+    // The cluster would choose the same account, but SLURM_JOB_ACCOUNT needs it here.
     if !explicit.has("account")
         && let Some(account) = accounts.default_of_caller(client).await?
     {
@@ -107,13 +105,6 @@ pub async fn translate(client: &Client, line: &Line, name: &str) -> Result<Trans
         words.push("--topology=switch:require".to_owned());
     }
     let account = words.iter().rev().find_map(|word| word.strip_prefix("--tenant=")).unwrap_or(DEFAULT).to_owned();
-    if emulates_exclusive
-        && !exclusive::take_all(&mut words, &machines, |node| exclusive::gpu_limit(&accounts, &account, node))
-    {
-        return Err(SlurmError::new(
-            "--exclusive on nodes of several sizes needs feature level 6: choose one size with --constraint",
-        ));
-    }
     words.extend(preemption_options(line, &site)?);
     for option in ["ready", "stall-timeout", "stall-startup", "stall-pattern", "stall-file"] {
         words.extend(line.value(option).map(|value| format!("--{option}={value}")));

@@ -5,10 +5,9 @@ pub mod show;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use api_model::request::NeedsLevel;
 use api_model::request::update::{self as changeable, Field, UpdateOption};
 use client::array::all_indexes;
-use client::connect::feature_level::needs_level;
+use client::connect::feature_level::require_level_of;
 use client::connect::follow::Follower;
 use client::connect::{client, refuse_home_array, runtime, user};
 use client::global::Global;
@@ -269,7 +268,6 @@ async fn ids(
 fn top(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let client = client(global)?;
     runtime()?.block_on(async {
-        needs_level(&client, &[(true, "scontrol top", 6)]).await?;
         for job_id in ids(&client, global, &words.join(","), None).await?.into_iter().rev() {
             let (request_id, top) = (proto::request_id(), Some(true));
             let request = v1::UpdateJobRequest { request_id, job_id, user: user(), top, ..Default::default() };
@@ -280,20 +278,11 @@ fn top(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     })
 }
 
-/// Whether the cluster can keep users from releasing this caller's holds. Warns an operator if it is too old for that.
+/// Only a secure cluster can keep users from releasing this caller's holds.
 async fn can_hold_as_operator(client: &Client) -> Result<bool, SlurmError> {
-    let Err(too_old) = (Motive { as_operator: true, ..Motive::default() }).check_level(client).await else {
-        // On a replica's host, the client learns only from a response that the cluster is secure.
-        return Ok(client.is_encrypted());
-    };
-    if too_old.code != client::exit::CONFLICT {
-        return Err(too_old.into());
-    }
-    let people = client.list_people(v1::ListPeopleRequest { read: v1::ReadMode::Stale.into() }).await;
-    if people.ok().and_then(|people| people.you).is_some_and(|you| ["operator", "admin"].contains(&you.role.as_str())) {
-        eprintln!("scontrol: warning: the job's user can release this hold: {}", too_old.message);
-    }
-    Ok(false)
+    // On a replica's host, the client learns only from a response that the cluster is secure.
+    client.status(v1::StatusRequest {}).await?;
+    Ok(client.is_encrypted())
 }
 
 fn steer(how: TaskAction, as_operator: bool, words: &[&str], global: &Global) -> Result<(), SlurmError> {
@@ -393,9 +382,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             line.value("account").unwrap_or_default().clone_into(account);
         }
         options.add_to(&client, &mut wanted).await.map_err(request::in_theirs)?;
-        let levels = wanted.level_requirements();
-        needs_level(&client, &levels.iter().map(|it| (true, slurm_name(it.flag), it.level)).collect::<Vec<_>>())
-            .await?;
+        require_level_of(&client, &wanted).await?;
         let mut refusals: Vec<SlurmError> = Vec::new();
         for job_id in ids(&client, global, jobs, None).await? {
             let mut started = None;
@@ -459,16 +446,6 @@ fn shared_option(name: &str, value: &str) -> Result<(&'static UpdateOption, Stri
         _ => value.to_owned(),
     };
     Ok((option, value))
-}
-
-/// The name in `scontrol update` of a flag of `ares update`.
-fn slurm_name(flag: &'static str) -> &'static str {
-    let shared = changeable::OPTIONS.iter().find(|option| option.flag == flag).and_then(|option| option.slurm.first());
-    match flag {
-        "ares update" => "scontrol update",
-        "--set-name" => "JobName",
-        _ => shared.copied().unwrap_or(flag),
-    }
 }
 
 /// The time limits of an array's tasks that have started and not ended, by job ID.
