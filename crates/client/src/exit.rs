@@ -230,7 +230,7 @@ impl From<DetailedError> for Failure {
                     false => advice.to_owned(),
                 };
                 let advice = service_advice(&message).unwrap_or(advice);
-                let cause = Cause::from_refusal(&metadata, &word, &message).map(Box::new);
+                let cause = Cause::from_metadata(&metadata).map(Box::new);
                 let now_ms = jiff::Timestamp::now().as_millisecond();
                 let message = cause.as_ref().and_then(|cause| clock_skew(cause, now_ms)).unwrap_or(message);
                 Failure { reason: word, advice, cause, ..Failure::new(exit, message) }

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::compat;
-
 pub type Metadata = BTreeMap<String, String>;
 
 /// The metadata key that names the cause. Each field is sent under its own name.
@@ -34,7 +32,7 @@ macro_rules! causes {
                 metadata
             }
 
-            pub(crate) fn from_values(name: &str, values: &Metadata) -> Option<Self> {
+            fn from_values(name: &str, values: &Metadata) -> Option<Self> {
                 match name {
                     $($name => Some(Self::$variant $({ $($field: values.get(stringify!($field))?.parse().ok()?),* })?),)*
                     _ => None,
@@ -98,12 +96,9 @@ causes! {
 }
 
 impl Cause {
-    /// Reads a refusal's metadata. Falls back to its message, since servers up to 0.3.0 send no cause.
-    pub fn from_refusal(metadata: &Metadata, reason: &str, message: &str) -> Option<Self> {
-        match metadata.get(CAUSE) {
-            Some(name) => Self::from_values(name, metadata),
-            None => compat::parse_cause(message).filter(|cause| compat::fits_reason(cause, reason)),
-        }
+    /// The cause that a refusal's metadata names, if this release knows it.
+    pub fn from_metadata(metadata: &Metadata) -> Option<Self> {
+        Self::from_values(metadata.get(CAUSE)?, metadata)
     }
 }
 
@@ -112,13 +107,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_metadata_takes_precedence_over_the_message_text() {
+    fn a_known_cause_is_read_back_from_its_metadata() {
         let cause = Cause::TooFewNodes { matching: 1, needed: 2 };
-        let (mut metadata, message) = (cause.metadata(), "this cluster has no name yet");
-        assert_eq!(Cause::from_refusal(&metadata, "CONFLICT", message), Some(cause));
+        let mut metadata = cause.metadata();
+        assert_eq!(Cause::from_metadata(&metadata), Some(cause));
         metadata.insert(CAUSE.into(), "FROM_A_LATER_RELEASE".into());
-        assert_eq!(Cause::from_refusal(&metadata, "CONFLICT", message), None);
-        assert_eq!(Cause::from_refusal(&Metadata::new(), "CONFLICT", message), Some(Cause::ClusterNameNeeded));
-        assert_eq!(Cause::from_refusal(&Metadata::new(), "TENANT_UNKNOWN", message), None);
+        assert_eq!(Cause::from_metadata(&metadata), None);
+        assert_eq!(Cause::from_metadata(&Metadata::new()), None);
     }
 }

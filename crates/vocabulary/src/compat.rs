@@ -1,83 +1,6 @@
 //! Frozen wording: text that `apply` stores, or that released servers send. Code that has to interpret such text
 //! belongs here. Producers share these constants or are checked against the parsers.
 
-use crate::{Cause, Metadata};
-
-/// Refusals of releases up to 0.3.0, whose clients also parse them. `{key}` captures a value and `{}` skips text. The
-/// first match wins.
-const REFUSALS: &[(&str, &str)] = &[
-    ("ALREADY_EXISTS", "{kind} \"{name}\" exists already"),
-    (
-        "RESERVATION_OVERLAP",
-        "node {node} is set aside by \"{other}\" from {other_start_ms} to {other_end_ms} (wall time, ms), which \
-         overlaps {start_ms} to {end_ms}",
-    ),
-    ("TOO_FEW_NODES", "{matching} machines match, the reservation needs {needed}"),
-    (
-        "DEADLINE_TOO_SOON",
-        "deadline_wall_ms is {deadline_ms}; the job starts at {start_ms} at the earliest and may run {limit_ms} ms",
-    ),
-    ("UNKNOWN_DEVICE", "\"{name}\" is neither a device of a machine nor a license{}"),
-    ("TOO_MANY_ARGUMENTS", "argv has {count} entries, the limit is {limit}"),
-    ("BODY_TOO_LARGE", "argv, env and cwd hold {bytes} bytes, the limit is {limit}"),
-    ("LIMIT_ELAPSED", "limit_ms is {limit_ms}, the job has run for {elapsed_ms}"),
-    ("JOB_RUNNING", "job {} only while it waits"),
-    ("REQUEST_EXPIRED", "request_id was made at {created_ms} ms, ids {} to {horizon_ms} ms were forgotten"),
-    ("REQUEST_FROM_FUTURE", "request_id was made {ahead_s} s ahead of {}"),
-    ("RECENT_HEARTBEAT", "the agent of {} is off, try again in {retry_in_s} s"),
-    ("REMOTE_ALREADY_PARTNER", "the other cluster: {} partner already, as {}"),
-    ("REMOTE_PARTNER_NAME_TAKEN", "the other cluster: {} has another partner with the name {}"),
-    ("PARTNER_UNREACHABLE", "the other cluster: no replica answered{}"),
-    ("PARTNER_UNREACHABLE", "the other cluster: {}replica belongs to cluster {}"),
-    ("PARTNER_UNREACHABLE", "the other cluster: {}clients and agents use {}"),
-    ("ALREADY_PARTNER", "{} partner already, as {}"),
-    ("PARTNER_NAME_TAKEN", "{} has another partner with the name {}"),
-    ("CLUSTER_NAME_NEEDED", "{}this cluster has no name yet"),
-    ("CLUSTER_NAME_NEEDED", "{}both clusters have the name {}"),
-    ("SECURITY_MISMATCH", "{}is secure and the other open{}"),
-    ("OWN_INVITATION", "this cluster cannot accept its own invitation"),
-    ("OWN_INVITATION", "this cluster has made the invitation itself"),
-];
-
-/// The cause of a refusal that has no metadata.
-pub fn parse_cause(message: &str) -> Option<Cause> {
-    REFUSALS
-        .iter()
-        .find_map(|(name, pattern)| matches(pattern, message).find_map(|values| Cause::from_values(name, &values)))
-}
-
-/// The patterns without a fixed start are all conflicts. In other refusals they could match a name that the user typed.
-pub(crate) fn fits_reason(cause: &Cause, reason: &str) -> bool {
-    reason == "CONFLICT" || !REFUSALS.iter().any(|(name, pattern)| *name == cause.name() && pattern.starts_with("{}"))
-}
-
-/// Whether a message still has the released wording of its cause, if there is one. Producers assert this in debug builds.
-pub fn has_released_wording(cause: &Cause, message: &str) -> bool {
-    let mut patterns = REFUSALS.iter().filter(|(name, _)| *name == cause.name()).peekable();
-    patterns.peek().is_none() || patterns.any(|(_, pattern)| matches(pattern, message).next().is_some())
-}
-
-/// Matches the whole message, then each clause: one refusal may list several invalid fields.
-fn matches(pattern: &str, message: &str) -> impl Iterator<Item = Metadata> {
-    std::iter::once(message).chain(message.split("; ")).filter_map(move |text| captures(pattern, text))
-}
-
-fn captures(pattern: &str, text: &str) -> Option<Metadata> {
-    let mut parts = pattern.split('{').peekable();
-    let mut rest = text.strip_prefix(parts.next()?)?;
-    let mut values = Metadata::new();
-    while let Some(part) = parts.next() {
-        let (key, literal) = part.split_once('}')?;
-        let (value, after) = match parts.peek() {
-            Some(_) => rest.split_once(literal)?,
-            None => (rest.strip_suffix(literal)?, ""),
-        };
-        values.insert(key.to_owned(), value.to_owned());
-        rest = after;
-    }
-    rest.is_empty().then_some(values)
-}
-
 /// Prefixes of the out-of-service reasons that a node's agent sets and clears itself.
 const UNFIT: [&str; 10] = [
     "DISK_FULL",
@@ -195,40 +118,6 @@ pub fn audited_node(subject: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_known_error_message_pattern_parses_to_its_cause() {
-        for (name, pattern) in REFUSALS {
-            let message = pattern.split(['{', '}']).step_by(2).collect::<Vec<_>>().join("7");
-            let cause = parse_cause(&message).expect(pattern);
-            assert_eq!(cause.name(), *name);
-            assert!(has_released_wording(&cause, &message) && !has_released_wording(&cause, "reworded"));
-            assert_eq!(Cause::from_refusal(&cause.metadata(), "", ""), Some(cause));
-        }
-    }
-
-    #[test]
-    fn error_messages_of_earlier_releases_parse_to_their_causes() {
-        for (message, cause) in [
-            ("job 7 runs: what a job needs can change only while it waits", Some(Cause::JobRunning)),
-            (
-                "the agent of n1 was heard 2 s ago: if the machine is off, try again in 8 s",
-                Some(Cause::RecentHeartbeat { retry_in_s: 8 }),
-            ),
-            (
-                "one of the two clusters is secure and the other open; partners must be alike",
-                Some(Cause::SecurityMismatch),
-            ),
-            (
-                "argv has 9 entries, the limit is 8; retry.max is 3",
-                Some(Cause::TooManyArguments { count: 9, limit: 8 }),
-            ),
-            // Milliseconds must not be read as seconds.
-            ("request_id was made 400000 ms in the future, the limit is 300000: check the clocks", None),
-        ] {
-            assert_eq!(parse_cause(message), cause, "{message}");
-        }
-    }
 
     #[test]
     fn node_and_gpu_reasons_are_recognized_from_their_stored_text() {

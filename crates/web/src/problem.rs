@@ -183,7 +183,7 @@ impl From<Status> for Problem {
         let violations = status.get_details_bad_request().map(|wrong| wrong.field_violations).unwrap_or_default();
         let metadata = proto::error::metadata(&status);
         let Failure { code, reason, message, retry_after, .. } = Failure::from(status);
-        let cause = metadata.and_then(|metadata| Cause::from_refusal(&metadata, &reason, &message));
+        let cause = metadata.as_ref().and_then(Cause::from_metadata);
         let detail = match cause {
             Some(Cause::DeadlineTooSoon { deadline_ms, start_ms, limit_ms }) => {
                 let [deadline, start] = [deadline_ms, start_ms].map(api_model::view::time);

@@ -27,7 +27,6 @@ pub fn rejected(rejection: &Rejection) -> Status {
 
 /// A refusal that sends its cause as metadata.
 pub fn with_cause(reason: Reason, cause: Cause, message: &str) -> Status {
-    debug_assert!(vocabulary::compat::has_released_wording(&cause, message), "released clients parse {message:?}");
     error::refusal_with_metadata(reason, message, cause.metadata())
 }
 

@@ -840,10 +840,6 @@ impl Rejection {
     }
 
     pub fn with_cause(self, cause: Cause) -> Self {
-        debug_assert!(
-            vocabulary::compat::has_released_wording(&cause, &self.detail),
-            "released clients parse {self:?}"
-        );
         Self { cause: Some(Box::new(cause)), ..self }
     }
 }

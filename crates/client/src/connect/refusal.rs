@@ -2,7 +2,7 @@
 //! `job::submission`.
 
 use proto::error::DetailedError;
-use vocabulary::{Cause, compat};
+use vocabulary::Cause;
 
 use crate::exit::Failure;
 use crate::output::humanize::span;
@@ -29,6 +29,9 @@ pub fn describe(failure: &Failure) -> String {
         }
         Some(&Cause::DeadlineTooSoon { deadline_ms, start_ms, limit_ms }) => {
             missed_deadline(deadline_ms, start_ms, limit_ms.cast_signed())
+        }
+        Some(Cause::TooManyArguments { count, limit }) => {
+            format!("the command has {count} arguments, the limit is {limit}")
         }
         _ => with_options(&failure.message),
     }
@@ -75,6 +78,10 @@ pub fn hint(cause: &Cause) -> Option<String> {
 
 /// Replaces fields in ms by their options, and their values by readable durations.
 fn with_options(message: &str) -> String {
+    message.split("; ").map(clause_with_options).collect::<Vec<_>>().join("; ")
+}
+
+fn clause_with_options(clause: &str) -> String {
     // A name that ends with another name stands before it, since they are replaced in turn.
     const OPTIONS: &[(&str, &str)] = &[
         ("start_within_ms", "--start-within"),
@@ -102,27 +109,19 @@ fn with_options(message: &str) -> String {
         ("duration_ms", "--duration"),
         ("limit_ms", "--time-limit"),
     ];
-    let by_option = |clause: &str| match OPTIONS.iter().find(|(field, _)| clause.starts_with(field)) {
-        None => clause.to_owned(),
-        Some(_) => {
-            let named = OPTIONS.iter().fold(clause.to_owned(), |text, (field, option)| text.replace(field, option));
-            let word = |word: &str| {
-                let digits = word.trim_matches(['(', ')', ',']);
-                match digits.parse() {
-                    Ok(ms) if ms > 0 => word.replace(digits, &span(ms)),
-                    _ => word.to_owned(),
-                }
-            };
-            named.split(' ').map(word).collect::<Vec<_>>().join(" ")
-        }
-    };
-    let words = |clause: &str| match compat::parse_cause(clause) {
-        Some(Cause::TooManyArguments { count, limit }) => {
-            format!("the command has {count} arguments, the limit is {limit}")
-        }
-        _ => by_option(clause),
-    };
-    message.split("; ").map(words).collect::<Vec<_>>().join("; ")
+    if !OPTIONS.iter().any(|(field, _)| clause.starts_with(field)) {
+        return clause.to_owned();
+    }
+    let named = OPTIONS.iter().fold(clause.to_owned(), |text, (field, option)| text.replace(field, option));
+    named.split(' ').map(ms_as_duration).collect::<Vec<_>>().join(" ")
+}
+
+fn ms_as_duration(word: &str) -> String {
+    let digits = word.trim_matches(['(', ')', ',']);
+    match digits.parse() {
+        Ok(ms) if ms > 0 => word.replace(digits, &span(ms)),
+        _ => word.to_owned(),
+    }
 }
 
 fn missed_deadline(deadline: i64, start: i64, limit: i64) -> String {
@@ -158,12 +157,8 @@ mod tests {
         (failure.message, failure.advice)
     }
 
-    #[test]
-    fn hints_are_derived_from_the_message_if_an_error_has_no_metadata() {
-        let (_, advice) = message_and_advice(reason::CONFLICT, "tenant \"vision\" exists already");
-        expect!["change it with ares tenant set vision"].assert_eq(&advice);
-        let (_, advice) = message_and_advice(reason::CONFLICT, "reservation \"spring\" exists already");
-        expect!["change it with ares reservation set spring"].assert_eq(&advice);
+    fn failure_of(cause: Cause) -> Failure {
+        by_options(error::refusal_with_metadata(reason::CONFLICT, "reworded", cause.metadata()).into())
     }
 
     #[test]
@@ -191,9 +186,14 @@ mod tests {
 
     #[test]
     fn times_and_durations_are_human_readable() {
-        let message =
-            "node n1 is set aside by \"a\" from 1000 to 3600000 (wall time, ms), which overlaps 60000 to 120000";
-        let (message, advice) = message_and_advice(reason::CONFLICT, message);
+        let Failure { message, advice, .. } = failure_of(Cause::ReservationOverlap {
+            node: "n1".into(),
+            other: "a".into(),
+            other_start_ms: 1_000,
+            other_end_ms: 3_600_000,
+            start_ms: 60_000,
+            end_ms: 120_000,
+        });
         let wanted = format!(
             "node n1 is set aside by \"a\" from {} to {}, which overlaps {} to {}",
             time(1_000),
@@ -225,17 +225,12 @@ mod tests {
 
     #[test]
     fn wire_field_names_are_replaced_by_words() {
-        let refusal = "argv has 5002 entries, the limit is 4096; retry.max is 3";
-        assert_eq!(with_options(refusal), "the command has 5002 arguments, the limit is 4096; retry.max is 3");
+        let failure = failure_of(Cause::TooManyArguments { count: 5002, limit: 4096 });
+        assert_eq!(failure.message, "the command has 5002 arguments, the limit is 4096");
         let at = |text: &str| here().unwrap_or(jiff::tz::TimeZone::UTC).to_timestamp(text.parse().unwrap()).unwrap();
-        let (deadline, start) = (at("2026-11-25T13:53:44"), at("2026-11-25T13:53:39"));
-        let refusal =
-            |limit: u32| {
-                let (deadline, start) = (deadline.as_millisecond(), start.as_millisecond());
-                message_and_advice(reason::DEADLINE_TOO_SOON, &format!(
-                "deadline_wall_ms is {deadline}; the job starts at {start} at the earliest and may run {limit} ms"
-)).0
-            };
+        let deadline_ms = at("2026-11-25T13:53:44").as_millisecond();
+        let start_ms = at("2026-11-25T13:53:39").as_millisecond();
+        let refusal = |limit_ms| failure_of(Cause::DeadlineTooSoon { deadline_ms, start_ms, limit_ms }).message;
         assert_eq!(
             refusal(3_600_000),
             "--deadline 13:53:44 is too soon: with a time limit of 1 h the job ends at 14:53:39 at the earliest"

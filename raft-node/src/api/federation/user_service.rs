@@ -206,9 +206,13 @@ impl Api {
 
 /// Converts a partner's error into a status that does not make our client try another replica.
 fn passed_on(error::DetailedError { error, metadata, .. }: error::DetailedError) -> Status {
-    let is_unreachable =
-        matches!(error, proto::Error::Unreachable(_)) || error.reason() == reason::CLUSTER_MISMATCH.name;
-    let cause = match Cause::from_refusal(&metadata, error.reason(), &error.to_string()) {
+    // Only the port for replicas refuses a call with this code and no reason.
+    let is_peer_port = matches!(error, proto::Error::Refused { code: tonic::Code::FailedPrecondition, .. })
+        && error.reason().is_empty();
+    let is_unreachable = is_peer_port
+        || matches!(error, proto::Error::Unreachable(_))
+        || error.reason() == reason::CLUSTER_MISMATCH.name;
+    let cause = match Cause::from_metadata(&metadata) {
         Some(Cause::AlreadyPartner) => Some(Cause::RemoteAlreadyPartner),
         Some(Cause::PartnerNameTaken) => Some(Cause::RemotePartnerNameTaken),
         cause @ Some(Cause::ClusterNameNeeded | Cause::SecurityMismatch) => cause,
