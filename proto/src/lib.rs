@@ -13,9 +13,6 @@ pub mod error;
 pub mod hex;
 mod interfaces;
 mod job;
-#[cfg(feature = "deprecated")]
-#[cfg_attr(not(test), deprecated(since = "0.4.0", note = "use the views in `api_model::view`"))]
-pub mod json;
 mod log_chunk;
 pub mod members;
 pub mod named;
@@ -24,16 +21,11 @@ mod nodes;
 mod permit;
 mod ready;
 pub mod reason;
-#[cfg(feature = "deprecated")]
-mod released_impls;
 pub mod retry;
 pub mod rpc;
 mod secret;
 pub mod server;
 pub mod tunnel;
-#[cfg(feature = "deprecated")]
-#[cfg_attr(not(test), deprecated(since = "0.4.0", note = "use `Client`, or the generated clients and servers in `v1`"))]
-pub mod unary;
 pub mod upload;
 pub mod wire;
 

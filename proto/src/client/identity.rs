@@ -98,20 +98,6 @@ impl Identity {
     }
 }
 
-/// For programs that intercept their own channel, as with 0.1.0.
-#[cfg(feature = "deprecated")]
-impl tonic::service::Interceptor for Identity {
-    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
-        let Self { cluster, join_token, user, token, .. } = &*self;
-        for (key, value) in [(CLUSTER, cluster), (JOIN_TOKEN, join_token), (USER, user), ("authorization", token)] {
-            if let Some(value) = value {
-                request.metadata_mut().insert(key, value.clone());
-            }
-        }
-        Ok(request)
-    }
-}
-
 pub(super) fn ascii(what: &str, text: &str) -> Result<Option<AsciiMetadataValue>, Error> {
     if text.is_empty() {
         return Ok(None);

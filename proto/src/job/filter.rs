@@ -44,7 +44,7 @@ impl JobFilter {
             labels,
             except_users,
             partitions,
-            // The released `Facts` cannot gain fields, so replicas check these on the stored job.
+            // Replicas check these on the stored job.
             priority_classes: _,
             reservations: _,
             devices: _,
