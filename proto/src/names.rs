@@ -149,7 +149,7 @@ fn everywhere(like: IpAddr) -> IpAddr {
 /// The address from which this machine reaches others, in the family of `like`; without a default route the first that
 /// is not loopback's.
 pub fn outward(like: IpAddr) -> Option<IpAddr> {
-    by_default_route(like).or_else(|| interfaces::first(like, towards))
+    by_default_route(like).or_else(|| interfaces::first(like))
 }
 
 /// The address from which this machine reaches others, in the family of `like`; `None` without a default route.
