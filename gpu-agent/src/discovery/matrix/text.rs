@@ -51,15 +51,7 @@ pub(super) fn lines(text: &str) -> Vec<Line> {
 /// Decodes a file: UTF-8, or UTF-16 with a byte-order mark (which Windows shells write). Invalid bytes become U+FFFD,
 /// which no cell contains: damage inside the matrix is refused, damage in a comment is harmless.
 pub(super) fn decode(bytes: &[u8]) -> String {
-    let wide = |of: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| of([pair[0], pair[1]])).collect();
-        String::from_utf16_lossy(&units)
-    };
-    match bytes {
-        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    }
+    encoding_rs::UTF_8.decode(bytes).0.into_owned()
 }
 
 fn visible(line: &str) -> Vec<Glyph> {
