@@ -1,14 +1,15 @@
 //! Writes TOML values, and edits a file without losing its comments.
 
 use serde_json::Value;
+use toml_writer::{ToTomlKey, ToTomlValue, TomlKeyBuilder, TomlStringBuilder};
 
 use super::parse;
 use crate::exit::Failure;
 use crate::input::excerpt::Source;
 
 pub fn format_key(key: &str) -> String {
-    let is_bare = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    if is_bare { key.to_owned() } else { format_value(&key.into()) }
+    let key = TomlKeyBuilder::new(key);
+    key.as_unquoted().unwrap_or(key.as_basic()).to_toml_key()
 }
 
 /// On one line.
@@ -19,8 +20,8 @@ pub fn format_value(value: &Value) -> String {
             let pairs = table.iter().map(|(key, value)| format!("{} = {}", format_key(key), format_value(value)));
             format!("{{ {} }}", pairs.collect::<Vec<_>>().join(", "))
         }
-        // JSON's scalars are TOML, except that it leaves DEL unescaped.
-        scalar => scalar.to_string().replace('\x7f', "\\u007f"),
+        Value::String(text) => TomlStringBuilder::new(text).as_basic().to_toml_value(),
+        scalar => scalar.to_string(),
     }
 }
 
