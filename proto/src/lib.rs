@@ -10,7 +10,6 @@ pub mod days;
 pub mod desired;
 pub mod devices;
 pub mod error;
-pub mod hex;
 mod interfaces;
 mod job;
 mod log_chunk;

@@ -10,7 +10,7 @@ use client::exit::{FAILURE, Failure};
 use job_runtime::atomic_file::{self, Durability};
 use proto::{Client, Identity, v1};
 use serde::{Deserialize, Serialize};
-use trust::{Ca, Invitation, Key, from_hex, hex};
+use trust::{Ca, Invitation, Key};
 
 use super::file_advice;
 
@@ -61,7 +61,7 @@ impl Kept {
     }
 
     fn parsed(&self) -> Result<(Ca, Key), String> {
-        let key = from_hex(&self.key).ok_or("the key is damaged")?;
+        let key = hex::decode(&self.key).map_err(|_| "the key is damaged")?;
         Ok((self.ca.parse()?, Key::from_bytes(&key).map_err(|error| error.to_string())?))
     }
 }
@@ -79,6 +79,6 @@ pub async fn admit(dir: &Path, at: &str, invitation: &Invitation, name: String, 
     let client = Client::new(servers.clone(), Identity::default().trusting(tls(Some(invitation.ca))?));
     let (secret, public_key) = (invitation.secret().to_owned(), key.public().into());
     client.accept_login(v1::AcceptLoginRequest { secret, public_key, name }).await?;
-    let kept = Kept { ca: invitation.ca.to_string(), key: hex(&key.to_bytes()), servers };
+    let kept = Kept { ca: invitation.ca.to_string(), key: hex::encode(key.to_bytes()), servers };
     kept.write(dir).map_err(|error| failed(&file(dir), &error))
 }

@@ -43,7 +43,7 @@ fn audit_log_records_changes_and_refusals_and_verifies_against_a_copy() {
     for replica in ["r0.log", "r1.log"] {
         cluster.ares(&["audit", "--verify", replica]).ok().shows(&["PASS: "]);
     }
-    let hash = trust::hex(&trust::hash(newest.as_bytes()));
+    let hash = hex::encode(trust::hash(newest.as_bytes()));
     assert_eq!(cluster.json(&["cluster", "status"])[0]["audit_hash"], hash);
 }
 

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use ring::rand::{SecureRandom, SystemRandom};
 
-use crate::{Ca, Role, TlsError, hash, hex};
+use crate::{Ca, Role, TlsError, hash};
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Invitation {
@@ -23,7 +23,7 @@ pub(crate) const HALF: usize = 32;
 pub fn generate_secret() -> Result<String, TlsError> {
     let mut secret = [0; HALF / 2];
     SystemRandom::new().fill(&mut secret).map_err(|_| TlsError::Other("no random numbers".to_owned()))?;
-    Ok(hex(&secret))
+    Ok(hex::encode(secret))
 }
 
 impl Invitation {

@@ -74,7 +74,7 @@ impl Ca {
 
 impl fmt::Display for Ca {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -88,8 +88,8 @@ impl FromStr for Ca {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bytes = from_hex(text).and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or_else(|| format!("{text:?} is not a CA fingerprint: expected 32 hex digits"))
+        let bytes = hex::FromHex::from_hex(text);
+        bytes.map(Self).map_err(|_| format!("{text:?} is not a CA fingerprint: expected 32 hex digits"))
     }
 }
 
@@ -108,20 +108,4 @@ pub fn hash(secret: &[u8]) -> [u8; 32] {
     let mut whole = [0; 32];
     whole.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, secret).as_ref());
     whole
-}
-
-/// Two lower-case digits for each byte.
-pub fn hex(bytes: &[u8]) -> String {
-    use fmt::Write;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-/// `None` if the text is not pairs of hex digits.
-pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Vec<u8> =
-        text.chars().map(|digit| digit.to_digit(16).map(|value| value as u8)).collect::<Option<_>>()?;
-    digits.len().is_multiple_of(2).then(|| digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
 }

@@ -9,7 +9,7 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 
 use crate::access_token::PASS_PREFIX;
 use crate::certificate_authority::PUBLIC_KEY_BYTES;
-use crate::{AccessToken, Ca, Key, TlsError, from_hex, hash, hex, key_of_machine};
+use crate::{AccessToken, Ca, Key, TlsError, hash, key_of_machine};
 
 /// The user for which a pass stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Pass {
         let length = [u8::try_from(signature.len()).map_err(TlsError::other)?];
         let public = key.public();
         let body = [public.as_slice(), length.as_slice(), signature.as_slice(), terms.as_bytes()].concat();
-        Ok(AccessToken::from_pass(ca, hex(&body)))
+        Ok(AccessToken::from_pass(ca, hex::encode(&body)))
     }
 
     /// Parses a pass and verifies its signature. Returns `None` if the text is not a pass.
@@ -58,7 +58,7 @@ impl Pass {
 
 fn check(token: &AccessToken) -> Result<Pass, &'static str> {
     const DAMAGED: &str = "the pass is damaged";
-    let body = from_hex(token.secret()).ok_or(DAMAGED)?;
+    let body = hex::decode(token.secret()).map_err(|_| DAMAGED)?;
     let (public, rest) = body.split_at_checked(PUBLIC_KEY_BYTES).ok_or(DAMAGED)?;
     let (length, rest) = rest.split_first().ok_or(DAMAGED)?;
     let (signature, terms) = rest.split_at_checked(usize::from(*length)).ok_or(DAMAGED)?;

@@ -10,7 +10,6 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use flate2::read::MultiGzDecoder;
-use proto::hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tar::EntryType;
@@ -87,7 +86,7 @@ fn digest(file: &File) -> io::Result<String> {
         reader.consume(reader.buffer().len());
     }
     reader.rewind()?;
-    Ok(hex::encode(&hash.finalize()))
+    Ok(hex::encode(hash.finalize()))
 }
 
 /// Like [`Read::take`], with a limit that can be reset while the tar crate owns the reader.

@@ -47,7 +47,7 @@ impl Cluster {
     pub async fn client_as(&self, user: &str, role: &str) -> Result<(Client, String), String> {
         let secret = trust::generate_secret().map_err(|error| error.to_string())?;
         let request_id = proto::request_id();
-        let name = format!("{user}-{}", proto::hex::encode(&request_id));
+        let name = format!("{user}-{}", hex::encode(&request_id));
         let create = v1::CreateTokenRequest {
             request_id,
             name: name.clone(),

@@ -205,7 +205,7 @@ impl Submitter {
             ..Default::default()
         });
         let request = v1::SubmitJobRequest::new(job, USER);
-        let key = proto::hex::encode(&request.request_id);
+        let key = hex::encode(&request.request_id);
         let arguments = json!({
             "nodes": nodes, "ranks": ranks_per_node, "gpus": gpus_per_rank, "beats": planned.beats,
             "tasks": tasks, "class": class,

@@ -63,7 +63,7 @@ impl Uploader {
 
 /// `None` if the outcome is unknown.
 async fn submit(client: &Client, dir: &Path, content: &[u8]) -> io::Result<Option<Ack>> {
-    let (archive, sha256) = (dir.join("archive"), |bytes: &[u8]| trust::hex(&trust::hash(bytes)));
+    let (archive, sha256) = (dir.join("archive"), |bytes: &[u8]| hex::encode(trust::hash(bytes)));
     fs::write(dir.join("content"), content)?;
     if !Command::new("tar").args(["-czf", "archive", "content"]).current_dir(dir).status()?.success() {
         return Err(io::Error::other("tar failed"));

@@ -13,7 +13,7 @@ pub fn gpu_uuid(gpu: &Gpu) -> String {
 
 pub fn parse_gpu_uuid(text: &str) -> Option<GpuUuid> {
     let digits = text.strip_prefix("GPU-").or_else(|| text.strip_prefix("MIG-"))?;
-    proto::hex::decode_id(&digits.replace('-', "")).map(GpuUuid)
+    hex::FromHex::from_hex(digits.replace('-', "")).ok().map(GpuUuid)
 }
 
 /// A two-way table between an enum and its words.

@@ -184,7 +184,7 @@ pub fn register_reply(state: &State, node: NodeId, epoch: u64) -> v1::RegisterRe
     v1::RegisterReply {
         node_id: node.0,
         epoch,
-        cluster_id: proto::hex::encode(&state.meta.cluster),
+        cluster_id: hex::encode(state.meta.cluster),
         heartbeat_ms: HEARTBEAT_INTERVAL_MS,
         incarnation: state.meta.generation,
         unlisted: Vec::new(),

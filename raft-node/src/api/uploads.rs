@@ -148,7 +148,7 @@ pub(super) fn for_agent(state: &State, job: &Job, body: &Body) -> Option<v1::Job
     let upload = body.upload.as_ref()?;
     // A partner can name any digest, so its guests must not share the cache of a local user.
     let owner = match job.origin() {
-        Some(origin) => format!("cluster {}", trust::hex(&origin.home)),
+        Some(origin) => format!("cluster {}", hex::encode(origin.home)),
         None => format!("user {}", state.user_name(job.user)),
     };
     Some(v1::JobUpload { upload: Some(to_proto(upload)), limits: Some(limits_to_proto(upload.limits)), owner })

@@ -170,7 +170,7 @@ pub(crate) fn machine(peer: Option<&PeerInfo>) -> Option<trust::Role> {
 /// Encodes a client's certificate or account as a header for a forwarded request. Tokens have their own headers.
 pub(crate) fn forwarded_identity(peer: Option<&PeerInfo>) -> HeaderValue {
     if let Some(machine) = machine(peer) {
-        let key = peer.and_then(|peer| peer.key).map(|key| trust::hex(&key)).unwrap_or_default();
+        let key = peer.and_then(|peer| peer.key).map(hex::encode).unwrap_or_default();
         return HeaderValue::try_from(format!("{} {key}", machine.name())).expect("plain ASCII");
     }
     let account = peer.and_then(|peer| peer.account.as_ref());
@@ -189,7 +189,7 @@ fn parse_forwarded_identity(header: &HeaderValue) -> (Option<trust::Role>, Optio
     let header = std::str::from_utf8(header.as_bytes()).unwrap_or_default();
     let (first, rest) = header.split_once(' ').unwrap_or((header, ""));
     if let Some(machine) = trust::Role::ALL.into_iter().find(|role| first == role.name()) {
-        return (Some(machine), trust::from_hex(rest).and_then(|key| key.try_into().ok()), None);
+        return (Some(machine), hex::FromHex::from_hex(rest).ok(), None);
     }
     let of = |kind: &str, is_system| Some(Account { name: header.strip_prefix(kind)?.into(), is_system });
     (None, None, of(ACCOUNT, false).or_else(|| of(SYSTEM, true)))

@@ -14,7 +14,7 @@ use proto::v1::{KeyStage, KeysHeld, KeysOrder};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tonic::Status;
-use trust::{Ca, Key, Tls, TlsError, from_hex, generate_secret, hex};
+use trust::{Ca, Key, Tls, TlsError, generate_secret};
 
 use super::ca_key::{self, FILE, FORMER, Keys, NEXT};
 use crate::data_dir::identity::write_private;
@@ -52,7 +52,7 @@ pub(crate) fn finish_interrupted(dir: &Path) -> io::Result<()> {
     };
     for (file, key) in [(FORMER, &change.former), (FILE, &change.key)] {
         if !key.is_empty() {
-            write_private(&dir.join(file), &from_hex(key).ok_or(io::ErrorKind::InvalidData)?)?;
+            write_private(&dir.join(file), &hex::decode(key).map_err(|_| io::ErrorKind::InvalidData)?)?;
         }
     }
     write_private(&dir.join(TOKEN_FILE), change.join_token.as_bytes())?;
@@ -133,8 +133,8 @@ impl KeyRotation {
             (KeyStage::Both, KeyStage::Secure) | (KeyStage::Secure, KeyStage::Renewed) => {
                 let keeps_ca = wanted == KeyStage::Secure;
                 let (key, join_token) = self.find(order, keeps_ca).await?;
-                let former = if keeps_ca { String::new() } else { hex(&self.key) };
-                let change = Change { key: hex(&key), former, join_token: join_token.expose().to_owned() };
+                let former = if keeps_ca { String::new() } else { hex::encode(&self.key) };
+                let change = Change { key: hex::encode(&key), former, join_token: join_token.expose().to_owned() };
                 Box::new(move |dir: &Path| change.make(dir))
             }
             (KeyStage::Renewed, KeyStage::Secure) => Box::new(|dir: &Path| remove(&dir.join(FORMER))),

@@ -3,8 +3,6 @@
 //! A node's record keeps its old boot ID until its agent registers again. Fencing needs these to recognise a replica on
 //! such a node.
 
-use proto::hex;
-
 use super::identity::DataDir;
 
 const FILE: &str = "boots";
@@ -14,7 +12,8 @@ const MAX_BOOTS: usize = 64;
 pub(crate) fn record(home: &DataDir, current: Option<[u8; 16]>) -> Vec<[u8; 16]> {
     let Some(current) = current else { return Vec::new() };
     let stored = std::fs::read_to_string(home.dir().join(FILE)).unwrap_or_default();
-    let earlier = stored.lines().filter_map(hex::decode_id).filter(|boot| *boot != current);
+    let earlier =
+        stored.lines().filter_map(|digits| hex::FromHex::from_hex(digits).ok()).filter(|boot| *boot != current);
     let boots: Vec<_> = std::iter::once(current).chain(earlier).take(MAX_BOOTS).collect();
     let text: String = boots.iter().map(|boot| hex::encode(boot) + "\n").collect();
     if text != stored

@@ -90,7 +90,7 @@ pub fn does_not_last(dir: &Path) -> Option<&'static str> {
 
 /// [`boot`] in the form in which agents register it.
 pub(crate) fn boot_id() -> Option<[u8; 16]> {
-    proto::hex::decode_id(&boot()?.replace('-', ""))
+    hex::FromHex::from_hex(boot()?.replace('-', "")).ok()
 }
 
 /// The kernel's random ID for the current boot.

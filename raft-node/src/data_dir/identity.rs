@@ -29,7 +29,7 @@ pub struct ClusterId(pub [u8; 16]);
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&proto::hex::encode(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -44,8 +44,8 @@ impl std::str::FromStr for ClusterId {
 
     /// Reads 32 hex digits.
     fn from_str(text: &str) -> Result<Self, String> {
-        let id = proto::hex::decode_id(text).map(Self);
-        id.ok_or_else(|| format!("{text:?} is not a cluster ID: expected 32 hex digits"))
+        let id = hex::FromHex::from_hex(text).map(Self);
+        id.map_err(|_| format!("{text:?} is not a cluster ID: expected 32 hex digits"))
     }
 }
 

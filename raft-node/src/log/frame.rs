@@ -218,7 +218,7 @@ mod tests {
     fn the_frame_encoding_is_stable() {
         let mut out = file_header().to_vec();
         entry(b"abc").encode(4, 16, &mut out);
-        let hex: String = out.iter().map(|b| format!("{b:02x}")).collect();
+        let hex = hex::encode(&out);
         let header = "415245532d4c4f470529350155c3fce3";
         let prefix = "e5a7c05e25000000161e6508";
         let body = "4d000000000000000209010000000000000002000000000000000300000000000000616263";

@@ -13,7 +13,7 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use proto::upload::{CHUNK_BYTES, next_chunk};
 use proto::v1::{UploadArchive, UploadChunk};
-use proto::{error, hex, reason};
+use proto::{error, reason};
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use tonic::{Status, Streaming};
@@ -239,7 +239,7 @@ impl Reader {
         (&self.file).take(len).read_to_end(&mut data)?;
         self.hash.update(&data);
         self.remaining -= len;
-        if data.len() as u64 != len || self.remaining == 0 && hex::encode(&self.hash.finalize_reset()) != self.digest {
+        if data.len() as u64 != len || self.remaining == 0 && hex::encode(self.hash.finalize_reset()) != self.digest {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the archive does not match its SHA-256 digest"));
         }
         Ok(Some(data.into()))

@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 
 use crate::record::AuditPage;
 use crate::state::State;
-use crate::text::{clip, hex, utc};
+use crate::text::{clip, utc};
 
 /// How long a record stays, in ms of cluster time.
 const RETENTION_MS: u64 = 400 * 24 * 3_600_000;
@@ -60,7 +60,7 @@ impl AuditEntry {
 
 /// The SHA-256 of a line without its newline, in hex.
 pub fn hash(line: &str) -> String {
-    hex(&Sha256::digest(line.as_bytes()))
+    hex::encode(Sha256::digest(line.as_bytes()))
 }
 
 impl State {

@@ -53,7 +53,7 @@ pub fn pack(listing: &Listing) -> Result<(File, String), Failure> {
         done += entry.size;
     }
     let HashedFile(file, hash) = tar.into_inner()?.into_inner().map_err(io::Error::from)?.finish()?;
-    Ok((file, proto::hex::encode(&hash.finalize())))
+    Ok((file, hex::encode(hash.finalize())))
 }
 
 /// Empty without a build file, so that touching a file does not change the digest.

@@ -32,7 +32,7 @@ pub fn download(name: &str, dir: &Path) -> io::Result<()> {
         Some((repository, digest)) => (repository, digest.to_owned()),
         None => {
             let manifest = tool::output(&mut skopeo(&["inspect", "--raw"], &name), &[0])?;
-            (name.as_str(), format!("sha256:{}", proto::hex::encode(&Sha256::digest(manifest))))
+            (name.as_str(), format!("sha256:{}", hex::encode(Sha256::digest(manifest))))
         }
     };
     let entry = cache.join(digest.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));

@@ -145,8 +145,8 @@ pub(super) async fn create_token(
     JsonBody(NewServiceToken { name, sha256, ttl_ms }, _): JsonBody<NewServiceToken>,
 ) -> Result<Json<view::ServiceToken>, Problem> {
     require_level(&cx).await?;
-    let hash = trust::from_hex(&sha256).filter(|hash| hash.len() == 32);
-    let secret_hash = hash.ok_or_else(|| Problem::invalid_field("sha256", "expected 64 hex digits"))?.into();
+    let hash = <[u8; 32] as hex::FromHex>::from_hex(&sha256);
+    let secret_hash = hash.map_err(|_| Problem::invalid_field("sha256", "expected 64 hex digits"))?.to_vec().into();
     let (request_id, user) = (cx.request_id()?, cx.user.clone());
     let request = v1::CreateServiceTokenRequest { request_id, user, service, name, secret_hash, ttl_ms };
     let reply = cx.rpc.change(call!(services, create_service_token, request)).await.map_err(with_advice)?;

@@ -11,7 +11,7 @@ use job_runtime::atomic_file::{self, Durability};
 use proto::client::{Client, Identity, Patience};
 use proto::v1;
 use serde::{Deserialize, Serialize};
-use trust::{Ca, Certificate, Key, Tls, TlsError, from_hex, hex};
+use trust::{Ca, Certificate, Key, Tls, TlsError};
 
 use super::identity::Membership;
 use super::session::is_removed;
@@ -87,7 +87,7 @@ fn read(dir: &Path, file: &str) -> Result<Option<Stored>, Error> {
 }
 
 fn admission(stored: &Stored) -> Result<Enrollment, TlsError> {
-    let bytes = |text: &String| from_hex(text).ok_or(TlsError::Key);
+    let bytes = |text: &String| hex::decode(text).map_err(|_| TlsError::Key);
     let chain = stored.certificates.iter().map(bytes).collect::<Result<_, _>>()?;
     let own = Certificate { chain, key: Key::from_bytes(&bytes(&stored.key)?)? };
     let tls = Tls::for_machine(stored.ca.parse().map_err(TlsError::Other)?, &own)?;
@@ -156,8 +156,8 @@ async fn trade(dir: &Path, file: &str, tls: Tls, secret: &str, key: &Key, stored
     let begun = made.and_then(|()| create_temp(&path)).map_err(Error::io(dir.display().to_string()))?;
     let reply = client.accept(request).await.map_err(Error::Refused)?;
     let stored = Stored {
-        certificates: reply.certificates.iter().map(|der| hex(der)).collect(),
-        key: hex(&key.to_bytes()),
+        certificates: reply.certificates.iter().map(hex::encode).collect(),
+        key: hex::encode(key.to_bytes()),
         cluster: reply.cluster_id,
         ..stored
     };

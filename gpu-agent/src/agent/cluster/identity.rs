@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use job_runtime::atomic_file::{self, Durability};
 use job_runtime::file_lock::FileLock;
-use proto::{Members, hex};
+use proto::Members;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
@@ -161,7 +161,7 @@ impl Identity {
         }
         if let Some(aside) = left {
             let name = Membership::at(&aside).name().unwrap_or_default();
-            copy_detection::running_jobs_warning(&aside, &hex::encode(&boot), &name)
+            copy_detection::running_jobs_warning(&aside, &hex::encode(boot), &name)
                 .iter()
                 .for_each(|message| tracing::error!("{message}"));
         }
@@ -293,7 +293,7 @@ fn machine_of(path: &Path, noted: Option<[u8; 16]>) -> Result<([u8; 16], bool), 
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(failed(error)),
     };
-    let found = text.as_deref().and_then(|text| hex::decode_id(text.trim()));
+    let found = text.as_deref().and_then(|text| hex::FromHex::from_hex(text.trim()).ok());
     let machine = match (found, noted, text) {
         (Some(found), noted, _) if noted.is_none_or(|noted| noted == found) => return Ok((found, false)),
         (_, Some(noted), _) => noted,
@@ -303,7 +303,7 @@ fn machine_of(path: &Path, noted: Option<[u8; 16]>) -> Result<([u8; 16], bool), 
     if noted.is_some() {
         tracing::warn!(file = %path.display(), "this file was missing or belonged to another node; rewriting it");
     }
-    atomic_file::write_private(path, hex::encode(&machine).as_bytes(), Durability::Full).map_err(failed)?;
+    atomic_file::write_private(path, hex::encode(machine).as_bytes(), Durability::Full).map_err(failed)?;
     Ok((machine, noted.is_none()))
 }
 
@@ -322,7 +322,7 @@ fn boot_id(proc: &Path) -> Result<[u8; 16], Error> {
         Err(_) if !proc.join("sys").exists() => return Err(Error::OnlyProcesses(proc.to_owned())),
         Err(source) => return Err(Error::Io { path, source }),
     };
-    match hex::decode_id(text.trim()) {
+    match hex::FromHex::from_hex(text.trim()).ok() {
         Some(id) => Ok(id),
         None => Err(Error::Io { path, source: io::Error::new(io::ErrorKind::InvalidData, text) }),
     }

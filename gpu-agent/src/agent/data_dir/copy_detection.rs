@@ -8,8 +8,6 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use proto::hex;
-
 use super::attempts::Attempts;
 use super::file_id::FileId;
 use crate::agent::health::other_agents::attempt_of;
@@ -42,7 +40,7 @@ impl LockStamp {
         Self {
             lock: FileId::parse(words()),
             dir: FileId::parse(words().skip(2)),
-            machine: words().nth(4).and_then(hex::decode_id),
+            machine: words().nth(4).and_then(|digits| hex::FromHex::from_hex(digits).ok()),
             place: words().nth(5).and_then(|place| u64::from_str_radix(place, 16).ok()),
         }
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use nix::unistd::geteuid;
 use proto::client::{Client, Identity as Caller};
 use proto::server::Quota;
-use proto::{hex, names, v1};
+use proto::{names, v1};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -502,7 +502,7 @@ impl DataDir {
         if admission.is_none() && !is_open {
             return Err(Error::Uninvited);
         }
-        let boot = hex::encode(&identity.boot);
+        let boot = hex::encode(identity.boot);
         if let Some(other) = owner_stamp::find_other_owner(&identity.dir, &boot).await {
             return Err(Error::Shared(other.to_string()));
         }
@@ -584,7 +584,7 @@ impl NodeSetup {
         if let Some(no_jobs) = &no_jobs {
             tracing::warn!("{}", no_jobs.why);
         }
-        let of_groups = format!("ares-{}", hex::encode(&identity.machine));
+        let of_groups = format!("ares-{}", hex::encode(identity.machine));
         let base = base_v2(&of_groups);
         let containment = privileges::containment(options, base.as_deref(), &of_groups)?;
         say_containment(&containment);
@@ -642,7 +642,7 @@ fn containers_of(
         programs: if is_root || namespace.is_some() { options.containers } else { RuntimeChoice::None },
         site: containers::RuntimeContext {
             dir: containers::dir_of(&identity.dir),
-            id: hex::encode(&identity.machine),
+            id: hex::encode(identity.machine),
             is_root,
             gpus: hardware.vendor.filter(|_| !hardware.gpus.is_empty()),
         },

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use proto::server::Quota;
 use proto::upload::next_chunk;
-use proto::{Client, Error, hex, v1};
+use proto::{Client, Error, v1};
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
 use tokio::task::{block_in_place, spawn_blocking};
@@ -54,7 +54,7 @@ impl Cache {
         damaged: Option<&Archive>,
     ) -> Result<Archive, Failure> {
         let digest = upload.upload.clone().unwrap_or_default().digest;
-        let path = self.dir.join(hex::encode(&Sha256::digest(format!("{digest} {}", upload.owner))));
+        let path = self.dir.join(hex::encode(Sha256::digest(format!("{digest} {}", upload.owner))));
         let mut refusals = 0;
         let _guard = self.locks.of(&path.to_string_lossy()).acquire_owned().await.map_err(node_fault)?;
         if let Ok(archive) = block_in_place(|| touch(&path))

@@ -79,7 +79,7 @@ fn a_copy_of_a_tree_has_its_content_and_digest() {
     let meta = path("weights").metadata().unwrap();
     assert_eq!((meta.mode() & 0o7777, meta.mtime()), (0o670, 1_000));
     // Another release must compute the same digest, or it would take every stored checkpoint for corrupt.
-    assert_eq!(proto::hex::encode(&digest[..8]), "d70c49425a9419d4");
+    assert_eq!(hex::encode(&digest[..8]), "d70c49425a9419d4");
 }
 
 #[test]

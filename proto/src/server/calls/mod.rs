@@ -40,7 +40,7 @@ type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
 /// Names a caller without a credential: by its local account, or else by its address.
 pub fn source(peer: Option<&PeerInfo>) -> String {
     match peer {
-        Some(PeerInfo { key: Some(key), .. }) => format!("machine {}", trust::hex(key)),
+        Some(PeerInfo { key: Some(key), .. }) => format!("machine {}", hex::encode(key)),
         Some(PeerInfo { account: Some(account), .. }) => format!("account {}", account.name),
         Some(PeerInfo { from: Some(from), .. }) => format!("host {}", from.ip().to_canonical()),
         _ => "an unknown host".to_owned(),

@@ -78,7 +78,7 @@ pub(super) fn client(cluster: &[u8; 16], addresses: Vec<String>, ca: &str) -> Re
     let wrong = |what: String| error::refusal(reason::INVALID_ARGUMENT, what);
     let ca = (!ca.is_empty()).then(|| ca.parse::<Ca>()).transpose().map_err(wrong)?;
     let tls = ca.map(Tls::for_client).transpose().map_err(|error| wrong(error.to_string()))?;
-    let identity = Identity::new(&trust::hex(cluster), "").map_err(|error| wrong(error.to_string()))?;
+    let identity = Identity::new(&hex::encode(cluster), "").map_err(|error| wrong(error.to_string()))?;
     Ok(Client::new(addresses, identity.trusting(tls)).with_patience(CALL_TIMEOUT))
 }
 
@@ -96,7 +96,7 @@ impl PartnerLink {
             name: name.to_owned(),
             partner: partner.clone(),
             client,
-            proof: Some(v1::PartnerProof { cluster_id: own.to_owned(), key: trust::hex(&partner.key.0) }),
+            proof: Some(v1::PartnerProof { cluster_id: own.to_owned(), key: hex::encode(partner.key.0) }),
             asking: former.map(|former| former.asking.clone()).unwrap_or_default(),
             has_offers: former.map(|former| former.has_offers.clone()).unwrap_or_default(),
             status: former.map(|former| former.status.clone()).unwrap_or_default(),
@@ -167,7 +167,7 @@ impl PartnerLink {
     pub fn to_proto(&self, state: &State) -> v1::KnownCluster {
         let status = self.status();
         let reported = status.heard.as_ref().map(|(summary, _)| summary.clone()).unwrap_or_default();
-        let (cluster_id, addresses) = (trust::hex(&self.partner.cluster), self.partner.place.addresses.clone());
+        let (cluster_id, addresses) = (hex::encode(self.partner.cluster), self.partner.place.addresses.clone());
         let unsettled = status.settled.as_ref().and_then(|settled| settled.as_ref().err());
         let hosting = self.partner.hosting.as_ref();
         v1::KnownCluster {

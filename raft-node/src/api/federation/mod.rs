@@ -22,7 +22,7 @@ use vocabulary::Cause;
 /// Parses a field of 32 hex digits.
 fn sixteen(field: &str, text: &str) -> Result<[u8; 16], Status> {
     let wrong = || error::refusal(reason::INVALID_ARGUMENT, format!("{field}: it must have 32 hex digits"));
-    proto::hex::decode_id(text).ok_or_else(wrong)
+    hex::FromHex::from_hex(text).map_err(|_| wrong())
 }
 
 fn pair_key(text: &str) -> Result<PairKey, Status> {

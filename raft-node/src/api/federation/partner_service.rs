@@ -28,7 +28,7 @@ impl Api {
         let cluster = sixteen("proof.cluster_id", &proof.cluster_id)?;
         self.read(v1::ReadMode::Linearizable as i32).await?;
         let link = self.link_to(cluster);
-        let link = link.filter(|link| Secret::from(trust::hex(&link.partner.key.0)).is(proof.key.as_bytes()));
+        let link = link.filter(|link| Secret::from(hex::encode(link.partner.key.0)).is(proof.key.as_bytes()));
         let unknown = "it does not know this cluster: it has left, or was restored from a backup made before the join";
         let link = link.ok_or_else(|| error::refusal(reason::NOT_FOUND, unknown))?;
         check_alike(&self.own_ca(), &link.partner.place.ca)

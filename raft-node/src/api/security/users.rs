@@ -211,7 +211,7 @@ impl v1::people_server::People for Api {
             return Err(wrong("user", "use ares invite --login to create this for a login node"));
         }
         let user = if user.is_empty() { person.name.clone() } else { user };
-        let name = if name.is_empty() { format!("{user}-{}", &proto::hex::encode(&secret)[..8]) } else { name };
+        let name = if name.is_empty() { format!("{user}-{}", &hex::encode(secret)[..8]) } else { name };
         let own = || self.replica.with_state(|state| state.role_of(&user));
         let role = if wanted.is_empty() { own() } else { role(&wanted)? };
         let create = CreateToken { name: name.clone(), user: user.clone(), secret, role, lasts_ms };

@@ -113,7 +113,7 @@ impl v1::services_server::Services for Api {
         if !(1..=MAX_TOKEN_TTL_MS).contains(&ttl_ms) {
             return Err(invalid("ttl_ms", "must be above zero and at most ten years"));
         }
-        let name = if name.is_empty() { format!("token-{}", proto::hex::encode(&secret[..4])) } else { name };
+        let name = if name.is_empty() { format!("token-{}", hex::encode(&secret[..4])) } else { name };
         let create =
             Command::CreateServiceToken { service: service.clone(), name: name.clone(), secret, lasts_ms: ttl_ms };
         self.commit_as(person.as_ref(), &request_id, &user, create).await?;

@@ -38,7 +38,7 @@ pub fn desired(
     let leases =
         tokens.iter().filter_map(|token| desired_lease(state, id, node, *token, gangs, ending(*token))).collect();
     Some(v1::Desired {
-        cluster_id: proto::hex::encode(&state.meta.cluster),
+        cluster_id: hex::encode(state.meta.cluster),
         incarnation: state.meta.generation,
         epoch: node.epoch,
         index: state.meta.applied.index,

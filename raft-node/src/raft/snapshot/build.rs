@@ -54,7 +54,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 /// A snapshot's metadata for openraft, from its manifest.
 pub(crate) fn meta(manifest: &Manifest) -> io::Result<SnapshotMeta> {
     let unreadable = |what: String| io::Error::other(format!("membership in a snapshot's manifest: {what}"));
-    let bytes = trust::from_hex(&manifest.membership).ok_or_else(|| unreadable("it is not hex".to_owned()))?;
+    let bytes = hex::decode(&manifest.membership).map_err(|_| unreadable("it is not hex".to_owned()))?;
     let last_membership = wire::decode(Bytes::from(bytes)).map_err(|err| unreadable(err.to_string()))?;
     let at = manifest.position;
     Ok(SnapshotMeta { last_log_id: Some(log_id(at.term, at.leader, at.index)), last_membership })

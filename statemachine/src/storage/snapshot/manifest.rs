@@ -12,7 +12,6 @@ use super::super::blocks::FileDigest;
 use super::super::error::{ErrorContext, StorageError};
 use crate::record::LogPosition;
 use crate::state::State;
-use crate::text::hex;
 
 /// This file makes a directory a snapshot.
 pub const MANIFEST: &str = "MANIFEST";
@@ -48,7 +47,7 @@ impl Manifest {
             format: FORMAT,
             position: state.meta.applied,
             level: state.meta.level,
-            membership: hex(&state.meta.membership),
+            membership: hex::encode(&state.meta.membership),
             digest: format!("{digest:032x}"),
             files,
         }
@@ -56,7 +55,7 @@ impl Manifest {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let json = serde_json::to_string(self).expect("a manifest holds only strings and integers");
-        format!("{json}\n{}\n", hex(&Sha256::digest(json.as_bytes()))).into_bytes()
+        format!("{json}\n{}\n", hex::encode(Sha256::digest(json.as_bytes()))).into_bytes()
     }
 
     /// Reads a manifest, and verifies its checksum and the file names in it.
@@ -67,7 +66,7 @@ impl Manifest {
             .strip_suffix('\n')
             .and_then(|text| text.split_once('\n'))
             .ok_or_else(|| damaged("it is cut off: a manifest has two lines"))?;
-        if hex(&Sha256::digest(json.as_bytes())) != sum {
+        if hex::encode(Sha256::digest(json.as_bytes())) != sum {
             return Err(damaged("its checksum is wrong"));
         }
         let manifest: Manifest = serde_json::from_str(json).map_err(|err| damaged(&err.to_string()))?;
@@ -96,7 +95,7 @@ impl Manifest {
 
 impl FileEntry {
     pub(super) fn new(name: &str, written: FileDigest) -> Self {
-        Self { name: name.into(), size: written.size, sha256: hex(&written.sha256) }
+        Self { name: name.into(), size: written.size, sha256: hex::encode(written.sha256) }
     }
 }
 

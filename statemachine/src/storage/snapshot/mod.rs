@@ -37,7 +37,6 @@ use crate::event::Event;
 use crate::id::Token;
 use crate::record::LogPosition;
 use crate::state::State;
-use crate::text::hex;
 
 /// Snapshots kept; a newer one removes the oldest.
 pub const MAX_SNAPSHOTS: usize = 2;
@@ -315,7 +314,7 @@ fn verify_file(path: &Path, entry: &FileEntry) -> Result<(), StorageError> {
         let what = format!("it has {} bytes, should have {}", found.size, entry.size);
         return Err(StorageError::damaged(path, "verify", what));
     }
-    if hex(&found.sha256) != entry.sha256 {
+    if hex::encode(found.sha256) != entry.sha256 {
         return Err(StorageError::damaged(path, "verify", "its SHA-256 is not the manifest's"));
     }
     Ok(())

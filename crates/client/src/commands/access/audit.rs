@@ -191,7 +191,7 @@ impl Record {
     }
 
     fn hash(&self) -> String {
-        trust::hex(&trust::hash(self.line.as_bytes()))
+        hex::encode(trust::hash(self.line.as_bytes()))
     }
 }
 
@@ -260,7 +260,7 @@ mod tests {
     /// A valid chain of `count` records.
     fn log(count: u64) -> Vec<String> {
         (1..=count).fold(Vec::new(), |mut lines: Vec<String>, number| {
-            let before = lines.last().map(|line| trust::hex(&trust::hash(line.as_bytes()))).unwrap_or_default();
+            let before = lines.last().map(|line| hex::encode(trust::hash(line.as_bytes()))).unwrap_or_default();
             lines.push(format!(r#"{{"number":{number},"user":"bob","before":"{before}"}}"#));
             lines
         })
