@@ -14,8 +14,8 @@ markdown_extensions:
 not_in_nav: |
   /docs/README.md
   /docs/decisions/
+  /docs/releases/
   /examples/
-  /releases/
 strict: true
 validation:
   omitted_files: warn
