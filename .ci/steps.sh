@@ -10,7 +10,7 @@ gate       format           rust     120  cargo fmt --all --check
 gate       clippy           rust    3600  cargo clippy --workspace --all-targets --locked -- -D warnings
 gate       tools            scripts  900  fetch_packages
 gate       lint-scripts     scripts  600  .ci/lint-scripts
-gate       guide-cases      scripts   60  jepsen-style-tests/frameworks/guide.py --list
+gate       guide-cases      scripts   60  jepsen-style-tests/scenario frameworks --list
 gate       lint-python      scripts  600  check_python --lint
 gate       lint-workflows   scripts  600  lint_workflows
 gate       manual           scripts  600  .ci/manual.py
@@ -58,10 +58,10 @@ interfaces slurm-programs   cluster 1800  packaging/try-slurm
 interfaces skypilot         cluster 2400  as_root try_skypilot
 interfaces browser          cluster 1800  crates/web/browser/try
 interfaces examples         cluster 3600  examples/try
-interfaces frameworks       cluster 3600  as_root jepsen-style-tests/frameworks/guide.py
+interfaces frameworks       cluster 3600  as_root jepsen-style-tests/scenario frameworks
 interfaces framework-ranks  cluster 3600  as_root try_framework_ranks
 interfaces tests-with-tools cluster 3600  as_root run_tests_with_tools
-interfaces slurm-comparison cluster 3600  as_root jepsen-style-tests/slurm/nightly
+interfaces slurm-comparison cluster 3600  as_root jepsen-style-tests/scenarios/slurm/nightly
 interfaces clippy-client    compute 1200  cargo clippy --workspace --bin ares --no-default-features --locked -- -D warnings
 interfaces rustdoc          compute 2400  document
 release    proto-api        compute 2400  .ci/proto-api
@@ -240,7 +240,7 @@ try_nemesis() {
 
 try_mixed_nemesis() {
   install_packages e2fsprogs strace
-  jepsen-style-tests/mixed-nemesis
+  jepsen-style-tests/scenarios/upgrades/mixed-nemesis
 }
 
 # One round, whose kind depends on the seed.
@@ -253,7 +253,7 @@ try_soak() {
 
 try_laptop() {
   install_packages curl rsync
-  python3 jepsen-style-tests/laptop.py
+  jepsen-style-tests/scenario laptop
 }
 
 try_short_training() {
@@ -275,7 +275,7 @@ try_journeys() {
   if [[ -z ${ARES_TRAINING_ENV:-} ]] && install_torch "$TARGET/training"; then
     export ARES_TRAINING_ENV=$TARGET/training
   fi
-  jepsen-style-tests/journeys/main.py
+  jepsen-style-tests/scenario journeys
 }
 
 try_disk_loss() {
@@ -286,7 +286,7 @@ try_disk_loss() {
     python3 -m venv "$WORK/frameworks"
   fi
   "$WORK/frameworks/bin/pip" install --quiet accelerate deepspeed lightning transformers
-  "$WORK/frameworks/bin/python" -B jepsen-style-tests/training/disk_loss.py
+  "$WORK/frameworks/bin/python" -B jepsen-style-tests/scenario disk-loss
 }
 
 try_framework_ranks() {
@@ -299,14 +299,14 @@ try_framework_ranks() {
 try_serving() {
   python3 -m venv "$WORK/serving"
   "$WORK/serving/bin/pip" install --quiet 'transformers[serving]'
-  "$WORK/serving/bin/python" -B jepsen-style-tests/serving/acceptance.py --stub
-  "$WORK/serving/bin/python" -B jepsen-style-tests/serving/acceptance.py
+  "$WORK/serving/bin/python" -B jepsen-style-tests/scenario serving --stub
+  "$WORK/serving/bin/python" -B jepsen-style-tests/scenario serving
 }
 
 try_diagnosis() {
   python3 -m venv "$WORK/torch"
   "$WORK/torch/bin/pip" install --quiet torch
-  "$WORK/torch/bin/python" jepsen-style-tests/diagnosis/score.py
+  "$WORK/torch/bin/python" jepsen-style-tests/scenario diagnosis
 }
 
 # Type-checks the workspace, and runs the container holder, which has assembly code, under emulation.
@@ -336,7 +336,7 @@ count_instructions() {
     [[ -d $TARGET/valgrind ]] || micromamba create --quiet --yes --prefix "$TARGET/valgrind" --channel conda-forge valgrind=3.27
     xz --decompress --stdout "$ARES_TEST_DATA/released/$last_release/ares-x86_64-linux.xz" >"$WORK/last-release"
     chmod +x "$WORK/last-release"
-    python3 jepsen-style-tests/instructions.py "$WORK/last-release" "$ARES_BIN"
+    jepsen-style-tests/figures instructions "$WORK/last-release" "$ARES_BIN"
   fi
 }
 
@@ -346,7 +346,7 @@ try_cargo_install() {
 
 try_skypilot() {
   install_packages openssh-server rsync
-  jepsen-style-tests/frameworks/skypilot "$TARGET/skypilot"
+  jepsen-style-tests/scenarios/frameworks/skypilot "$TARGET/skypilot"
 }
 
 try_vm() {

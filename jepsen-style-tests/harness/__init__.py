@@ -1,7 +1,6 @@
 """Starts clusters of real processes, runs commands on them, waits and cleans up.
 
-The modules `namespaces`, `network` and `accounts` add what needs root. A script in a folder imports the package through
-that folder's link to it.
+The modules `namespaces`, `network` and `accounts` add what needs root.
 """
 
 from .client import REPO, Client, find_binary, without_settings

@@ -1,4 +1,4 @@
-//! Services, from a caller's request to the backend. `jepsen-style-tests/serving` adds a real model and faults.
+//! Services, from a caller's request to the backend. `jepsen-style-tests/scenarios/serving` adds a real model and faults.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -9,7 +9,7 @@ use test_cluster::http::{self, Response};
 
 use crate::harness::{Cluster, account, run};
 
-const BACKEND: &str = include_str!("../../../jepsen-style-tests/serving/stub_server.py");
+const BACKEND: &str = include_str!("../../../jepsen-style-tests/scenarios/serving/stub_server.py");
 /// Prints the response to a GET of the URL in its argument, sent with the job's pass.
 const JOB_CALLER: &str = r#"
 import os, sys, urllib.request as http

@@ -15,14 +15,14 @@ fn results_match_those_recorded_from_slurm() {
     cluster.until("all nodes are ready", |cluster| cluster.ares(&["nodes"]).out.matches("READY").count() == 4);
     let site = Site::on(cluster);
     // This one needs idle nodes.
-    compare(&site, "values.py", &["--every=5"]);
-    compare(&site, "compare.py", &["--every=10"]);
+    compare(&site, "slurm-values", &["--every=5"]);
+    compare(&site, "slurm-commands", &["--every=10"]);
 }
 
-fn compare(site: &Site, script: &str, options: &[&str]) {
-    let script = format!("{}/../jepsen-style-tests/slurm/{script}", env!("CARGO_MANIFEST_DIR"));
+fn compare(site: &Site, scenario: &str, options: &[&str]) {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../jepsen-style-tests/scenario");
     let mut compare = Command::new("python3");
-    compare.args(["-B", &script, "check"]).args(options);
+    compare.args(["-B", script, scenario, "check"]).args(options);
     compare.env_clear().envs(site.command(&["sbatch"]).get_envs().filter_map(|(name, value)| Some((name, value?))));
     let output = compare.output().expect("python3 starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));

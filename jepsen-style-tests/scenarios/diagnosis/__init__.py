@@ -1,0 +1,1 @@
+"""How well `ares why` names the cause of a failure."""

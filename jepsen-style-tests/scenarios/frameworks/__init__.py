@@ -1,0 +1,1 @@
+"""Real training frameworks under the commands of the guide."""

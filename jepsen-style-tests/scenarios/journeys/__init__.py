@@ -1,0 +1,1 @@
+"""Everyday tasks on one busy cluster."""

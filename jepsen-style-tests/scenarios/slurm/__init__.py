@@ -1,0 +1,1 @@
+"""The comparison of Ares's Slurm commands with Slurm."""

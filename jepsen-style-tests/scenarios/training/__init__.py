@@ -1,0 +1,1 @@
+"""Checkpointing jobs under interruptions."""

@@ -1,0 +1,1 @@
+"""Upgrades from each release, and the data that it stored."""
