@@ -20,6 +20,8 @@ const STREAMS: [&str; 6] = ["--stderr", "--err", "--error", "-e", "--stdout", "-
 const TIMES: [&str; 2] = ["--since", "--since-time"];
 const NO_TIMES: &str = "use --timestamps to show the time of each line, or -n LINES for the last lines";
 const CHOOSING: [&str; 6] = ["--failed", "--state", "--name", "--me", "--user", "--label"];
+/// The commands that select jobs by state and node.
+const FILTERING: [&str; 7] = ["queue", "history", "wait", "cancel", "hold", "release", "requeue"];
 const ONE_JOB: &str =
     "ares logs takes an id: ares history --name NAME lists jobs, and ares wait ARRAY names the tasks that failed";
 const APART: &str = "stdout and stderr are merged; use submit --stderr FILE to separate them";
@@ -91,6 +93,9 @@ fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure>
     let no_option = Failure::usage(format!("there is no option {theirs}"));
     if let Some(ours) = on_each_node(theirs, args).filter(|_| of_a_job) {
         return Some(no_option.advise(ours));
+    }
+    if let Some(ours) = option_of_command(theirs, args) {
+        return Some(no_option.advise(format!("did you mean {ours}?")));
     }
     // `ares run` has its own -q, which is not an error.
     let changes_limit = is_verb(args, "update") && option(theirs) == option("--time");
@@ -343,6 +348,20 @@ fn option(theirs: &str) -> Option<&'static str> {
     })
 }
 
+/// Likely guesses for the options of commands that submit no job.
+fn option_of_command(theirs: &str, args: &[OsString]) -> Option<&'static str> {
+    Some(match (args.get(1)?.to_str()?, theirs) {
+        (_, "--mine") => "--me",
+        ("queue", "-w") => "--watch, or --node",
+        ("update", "-w" | "--nodelist") => "--node to select jobs, or --set-nodelist to move them",
+        (verb, "-w" | "--nodelist") if FILTERING.contains(&verb) => "--node",
+        (verb, "-t") if FILTERING.contains(&verb) => "--state",
+        ("node", "--deadline") => "--evict-after",
+        ("tenant", "--share") => "--start-share",
+        _ => return None,
+    })
+}
+
 /// Advice for options without a counterpart.
 fn sentence(theirs: &str) -> Option<&'static str> {
     Some(match theirs {
@@ -394,7 +413,24 @@ fn nested(above: &str, theirs: &str) -> Option<&'static str> {
         ("node", "list" | "ls" | "show" | "get" | "status" | "describe" | "info") => {
             "use ares nodes for all nodes, ares nodes NAME for one, or ares topology NAME for its GPUs and their jobs"
         }
-        ("node", "undrain" | "undo" | "enable" | "in" | "up") => "did you mean ares node resume?",
+        ("node", "undrain" | "undo" | "enable" | "in" | "up" | "ready") => "did you mean ares node resume?",
+        ("node", "out") => "did you mean ares node drain?",
+        ("node", "delete") => "did you mean ares node remove?",
+        ("cluster", "snapshot") => "did you mean ares backup?",
+        ("cluster", "list") => "did you mean ares cluster members?",
+        ("cluster", "delete") => "did you mean ares cluster remove?",
+        ("clusters", "remove") => "did you mean ares clusters leave?",
+        ("report", "service") => "did you mean ares report waits?",
+        ("policy", "list") => "did you mean ares policy show?",
+        ("tenant", "add") => "did you mean ares tenant create?",
+        ("tenant", "delete") => "did you mean ares tenant remove?",
+        ("priority", "add") => "did you mean ares priority create?",
+        ("priority", "delete") => "did you mean ares priority remove?",
+        ("partition", "create" | "add") => "did you mean ares partition set?",
+        ("partition", "delete" | "rm") => "did you mean ares partition remove?",
+        ("reservation", "add") => "did you mean ares reservation create?",
+        ("reservation", "remove") => "did you mean ares reservation delete?",
+        ("license", "create" | "add") => "did you mean ares license set?",
         ("node", "add" | "create" | "join") => "a node joins when its agent starts: ares help agent",
         ("node", "rename") => "to rename a node, restart its agent with --name while no job runs there",
         ("tenant", "update" | "modify" | "edit" | "change") => "did you mean ares tenant set?",
@@ -458,7 +494,9 @@ fn verb(theirs: &str) -> Option<&'static str> {
         "resume" => "release, or ares node resume",
         "drain" => "node drain",
         "scontrol" => "show JOB, or ares node",
-        "sshare" => "report share",
+        "sshare" | "share" => "report share",
+        "user" | "users" => "people",
+        "completions" => "completion",
         "sattach" => "attach JOB",
         "tail" => "logs -f JOB",
         _ => return None,
@@ -634,22 +672,50 @@ mod tests {
     }
 
     #[test]
-    fn synonyms_of_admin_subcommands_are_accepted() {
-        for line in [
-            "tenant add lab",
-            "tenant delete lab",
-            "priority add urgent --value 1",
-            "priority delete urgent",
-            "reservation add spring --all --duration 1h",
-            "reservation remove spring",
-            "node delete n7",
-            "node drain n7 --deadline 30m",
-            "cluster list",
-            "cluster delete gpu3",
-            "policy list",
+    fn a_synonym_is_refused_with_the_one_name() {
+        for (line, wanted) in [
+            ("cluster snapshot save copy", "ares backup"),
+            ("share", "ares report share"),
+            ("user list", "ares people"),
+            ("report service", "ares report waits"),
+            ("completions bash", "ares completion"),
+            ("node out n7", "ares node drain"),
+            ("node ready n7", "ares node resume"),
+            ("node delete n7", "ares node remove"),
+            ("tenant add lab", "ares tenant create"),
+            ("tenant delete lab", "ares tenant remove"),
+            ("priority add urgent --value 1", "ares priority create"),
+            ("priority delete urgent", "ares priority remove"),
+            ("reservation add spring --all --duration 1h", "ares reservation create"),
+            ("reservation remove spring", "ares reservation delete"),
+            ("partition create short", "ares partition set"),
+            ("partition add short", "ares partition set"),
+            ("partition delete short", "ares partition remove"),
+            ("partition rm short", "ares partition remove"),
+            ("license create matlab 1", "ares license set"),
+            ("license add matlab 1", "ares license set"),
+            ("cluster list", "ares cluster members"),
+            ("cluster delete gpu3", "ares cluster remove"),
+            ("clusters remove berlin", "ares clusters leave"),
+            ("policy list", "ares policy show"),
+            ("node drain n7 --deadline 30m", "--evict-after"),
+            ("tenant set lab --share 10", "--start-share"),
+            ("queue -w", "--watch"),
+            ("queue -w n1", "--node"),
+            ("queue --nodelist n1", "--node"),
+            ("queue -t running", "--state"),
+            ("history -w n1", "--node"),
+            ("cancel -t pending", "--state"),
+            ("wait -t pending", "--state"),
+            ("update 17 --nodelist n1", "--set-nodelist"),
+            ("queue --mine", "--me"),
+            ("cancel --mine", "--me"),
+            ("report usage --mine", "--me"),
         ] {
-            let parsed = crate::Cli::try_parse_from(["ares"].into_iter().chain(line.split(' ')));
-            assert!(parsed.is_ok(), "{line}: {parsed:?}");
+            let args: Vec<OsString> = ["ares"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
+            let error = crate::Cli::try_parse_from(&args).expect_err(line);
+            let failure = suggest(&error, &args).unwrap_or_else(|| panic!("{line}: {error}"));
+            assert!(failure.advice.contains(wanted), "{line}: {}", failure.advice);
         }
     }
 

@@ -4,7 +4,7 @@ use client::commands::cluster;
 use client::exit::Outcome;
 use client::global::Global;
 
-use crate::daemon::{backup, recover};
+use crate::daemon::recover;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -20,8 +20,6 @@ pub struct Args {
 enum Verb {
     #[command(flatten)]
     Client(cluster::Verb),
-    /// Same as `ares backup`
-    Snapshot(backup::Args),
     /// Rebuild the cluster from one replica after a majority of replicas is permanently lost
     Recover(recover::Args),
 }
@@ -29,7 +27,6 @@ enum Verb {
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         Verb::Client(verb) => cluster::run(verb, global),
-        Verb::Snapshot(args) => backup::run(args, &global),
         Verb::Recover(args) => recover::run(args, &global),
     }
 }

@@ -101,12 +101,15 @@ mod tests {
     }
 
     #[test]
-    fn aliases_parse_like_the_released_names() {
-        let parse = |line: &str| format!("{:?}", Cli::try_parse_from(line.split(' ')).expect(line).command);
-        assert_eq!(parse("ares user list"), parse("ares people list"));
-        assert_eq!(parse("ares report service"), parse("ares report waits"));
-        let backup = parse("ares backup inspect dir").replace("Backup", "Snapshot");
-        assert!(parse("ares cluster snapshot inspect dir").contains(&backup));
+    fn no_command_or_option_has_a_second_name() {
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            assert_eq!(command.get_all_aliases().next(), None, "{command}");
+            for option in command.get_arguments() {
+                assert_eq!((option.get_all_aliases(), option.get_all_short_aliases()), (None, None), "{command}");
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
     }
 
     /// A line is pasted whole, with its remark.

@@ -8,17 +8,16 @@ use clap::{Arg, Command, CommandFactory};
 
 use crate::Cli;
 
-pub const COMMANDS: &str = "checkpoint fence lock get watch bench share join";
+pub const COMMANDS: &str = "checkpoint fence lock get watch bench join";
 
 const JOB_OPTIONS: &str = "--file --gpu-ids --rank-variables --open-mode --priority \
                            --retry-initial --retry-multiplier --retry-max --stall-startup --stall-pattern --stall-file \
                            --signal-scope --region --max-price --return-after --data";
 
 /// The subcommands, options and positional values that each command omits.
-const OMITTED: [(&str, &str); 9] = [
+const OMITTED: [(&str, &str); 8] = [
     ("ares", COMMANDS),
     ("ares backup", "save"),
-    ("ares cluster", "snapshot"),
     ("ares config", "start export"),
     ("ares submit", JOB_OPTIONS),
     ("ares run", JOB_OPTIONS),
@@ -57,7 +56,6 @@ fn is_among(option: &Arg, omitted: &[&str]) -> bool {
 
 fn hide(command: Command, path: &str) -> Command {
     let omitted = omitted_by(path);
-    let command = command.mut_args(hide_ambiguous_short);
     if omitted.is_empty() {
         return command;
     }
@@ -84,15 +82,6 @@ fn hide_arg(arg: Arg, omitted: &[&str]) -> Arg {
     arg.value_parser(PossibleValuesParser::new(values))
 }
 
-/// `-t` also means `--time-limit`, and `-w` means both `--node` and `--watch`.
-fn hide_ambiguous_short(arg: Arg) -> Arg {
-    match (arg.get_short(), arg.get_long()) {
-        (Some(short @ 't'), Some("state")) | (Some(short @ 'w'), Some("node")) => arg.short(None).short_alias(short),
-        (Some('w'), None) => arg.hide(true),
-        _ => arg,
-    }
-}
-
 fn list_last(mut command: Command, path: &str) -> Command {
     let omitted = omitted_by(path);
     let options = command.get_arguments().filter(|arg| is_among(arg, &omitted));
@@ -113,19 +102,8 @@ mod tests {
     const MAX_COMMANDS: usize = 58;
     const MAX_SUBMIT_OPTIONS: usize = 60;
 
-    /// Aliases and short forms, which need no row in `OMITTED`.
-    const ALIASES: [(&str, &str); 6] = [
-        ("ares", "user"),
-        ("ares report", "service"),
-        ("ares history", "-t"),
-        ("ares history", "-w"),
-        ("ares queue", "-t"),
-        ("ares queue", "-w"),
-    ];
-
     fn spellings() -> Vec<(&'static str, &'static str)> {
-        let omitted = OMITTED.iter().flat_map(|(path, words)| words.split(' ').map(|word| (*path, word)));
-        omitted.chain(ALIASES).collect()
+        OMITTED.iter().flat_map(|(path, words)| words.split(' ').map(|word| (*path, word))).collect()
     }
 
     fn built(mut root: Command) -> Command {
@@ -141,7 +119,7 @@ mod tests {
     fn listed(command: &Command) -> Vec<String> {
         let mut words = Vec::new();
         for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
-            words.extend(below.get_visible_aliases().chain([below.get_name()]).map(str::to_owned));
+            words.push(below.get_name().to_owned());
         }
         for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
             words.extend(arg.get_long().map(|long| format!("--{long}")));
@@ -155,14 +133,11 @@ mod tests {
     /// A complete command line that uses the spelling.
     fn line(path: &str, word: &str) -> String {
         let operands = match word {
-            "share" | "user" | "service" => "",
             "checkpoint" => "done out --token 7",
             "fence" => "show model.pt",
             "lock" => "acquire data",
             "bench" => "submit",
             "join" => "gpu1:7401 INVITATION",
-            "snapshot" => "save backup",
-            "-t" => "failed",
             "--gpu-ids" => "index",
             "--rank-variables" => "off",
             "--open-mode" => "append",

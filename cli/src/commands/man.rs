@@ -74,7 +74,7 @@ mod tests {
         assert!(run(Args { dir: pages.clone() }).is_ok());
         let page = |name: &str| fs::read_to_string(pages.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
         assert!(page("ares.1").contains("EXIT STATUS") && page("ares.1").contains("ARES_SERVER"));
-        assert!(page("ares-cluster-snapshot-save.1").contains(".TH ares"));
+        assert!(page("ares-service-token-create.1").contains(".TH ares"));
         let agent = page("ares-agent.1");
         assert!(agent.contains("containment") && agent.contains(".SH NOTES\n.nf\nGPUS:"), "{agent}");
         assert!(!pages.join("ares-complete.1").exists(), "it is hidden");

@@ -119,8 +119,6 @@ pub enum Command {
     Reservation(reservation::Args),
     /// Show or change the scheduling and preemption policy
     Policy(policy::Args),
-    /// Same as `ares report share`
-    Share,
     /// Report GPU usage, fair shares, idle GPUs and wait times
     Report(report::Args),
     /// List nodes
@@ -164,7 +162,6 @@ pub enum Command {
     /// Manage access tokens for a secure cluster
     Token(token::Args),
     /// Manage the users of a secure cluster and their roles
-    #[command(alias = "user")]
     People(users::Args),
     /// Show or change your settings, or validate a service's configuration file
     Config(config::Args),
@@ -175,7 +172,6 @@ pub enum Command {
     /// Create links that run ares as sbatch, squeue and other Slurm commands
     SlurmLinks(slurm::LinksArgs),
     /// Generate shell completion for commands, options, jobs, nodes and tenants
-    #[command(alias = "completions")]
     Completion(completion::Args),
     /// Print completion candidates; used by the `completion` scripts
     #[command(hide = true)]
@@ -318,7 +314,6 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Partition(args) => partition::run(args, global),
         Command::Reservation(args) => reservation::run(args, global),
         Command::Policy(args) => policy::run(args, global),
-        Command::Share => report::share::run(&global),
         Command::Report(args) => report::run(args, global),
         Command::Nodes(args) => node::list(args, global),
         Command::Node(args) => node::run(args, global),

@@ -85,11 +85,6 @@ ares cluster secure --dir /var/lib/ares/server
 ares cluster rotate --dir /var/lib/ares/server
 ares cluster extend-leases 2h
 ares backup save ares.backup
-ares cluster snapshot save ares.backup
-ares cluster snapshot rotate /var/backups/ares --keep 14
-ares cluster snapshot inspect ares.backup
-ares cluster snapshot restore ares.backup --dir /var/lib/ares/server
-ares cluster snapshot confirm --off 'gpu[01-04]'
 ares cluster recover --from-survivor old --dir new
 ares clusters set --name munich
 ares clusters join berlin:7401 INVITATION

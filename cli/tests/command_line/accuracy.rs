@@ -33,7 +33,7 @@ fn times_while_nothing_happens(cluster: &Cluster) {
     let look = || {
         let shown = cluster.json(&["show", &job]);
         let started: Timestamp = shown["started"].as_str().expect("a time").parse().expect("RFC 3339");
-        let used = cluster.json(&["share"])[0]["usage_gpu_ms"].as_u64().expect("a number");
+        let used = cluster.json(&["report", "share"])[0]["usage_gpu_ms"].as_u64().expect("a number");
         (started.as_millisecond(), shown["run_ms"].as_i64().expect("a number"), used)
     };
     let before = look();
@@ -89,7 +89,7 @@ fn job_times_stay_accurate_across_a_replica_outage() {
     }
     let later = time(&cluster.json(&["show", &jobs[0]]), "started");
     assert!((while_it_runs - later).abs() < 5_000, "{while_it_runs}, then {later}");
-    let used_ms = cluster.json(&["share"])[0]["usage_gpu_ms"].as_i64().expect("a number");
+    let used_ms = cluster.json(&["report", "share"])[0]["usage_gpu_ms"].as_i64().expect("a number");
     assert!((used_ms - ran_ms).abs() < 8_000, "{used_ms} GPU-ms of {ran_ms}");
 }
 

@@ -31,7 +31,7 @@ fn unknown_names(cluster: &Cluster) {
         cluster.ares(&[verb, "999"]).refused(3, &["there is no job 999. ares queue --all lists them."]);
     }
     cluster.ares(&["topology", "nobody"]).refused(3, &["there is no node \"nobody\". ares nodes lists them."]);
-    cluster.ares(&["node", "out", "nobody"]).refused(3, &["\"nobody\"", "NOT_FOUND", "ares nodes"]);
+    cluster.ares(&["node", "drain", "nobody"]).refused(3, &["\"nobody\"", "NOT_FOUND", "ares nodes"]);
     cluster.ares(&["get", "/nothing"]).refused(3, &["there is no key \"/nothing\"", "--prefix"]);
 }
 

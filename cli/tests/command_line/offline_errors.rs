@@ -64,7 +64,7 @@ fn parse_errors_exit_with_code_2() {
         "run python3 train.py",
         "get / --prefix --limit 0",
         "watch / --prefix --count 0",
-        "node out cores --reason ''",
+        "node drain cores --reason ''",
         "show 17_x",
     ];
     expect_file!["snapshots/parse_errors.txt"].assert_eq(&transcript(&lines, |ran| ran.misused(&[])));

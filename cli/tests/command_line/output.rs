@@ -220,26 +220,29 @@ fn names(cluster: &Cluster) {
 /// Job 1 runs on `gpus` for at most two hours.
 fn chosen_jobs(cluster: &Cluster) {
     let ids = |options: &[&str]| cluster.ares(&[&["queue", "-o", "name"], options].concat()).ok().out;
-    for options in
-        [&["-t", "running"] as &[&str], &["-n", "pa*"], &["-A", "default", "-w", "gpus"], &["--state", "R", "--me"]]
-    {
+    for options in [
+        &["--state", "running"] as &[&str],
+        &["-n", "pa*"],
+        &["-A", "default", "--node", "gpus"],
+        &["--state", "R", "--me"],
+    ] {
         assert_eq!(ids(options), "1\n", "{options:?}");
     }
-    for options in [&["-t", "pending"] as &[&str], &["-n", "pa"], &["-A", "other"], &["-w", "cores"]] {
+    for options in [&["--state", "pending"] as &[&str], &["-n", "pa"], &["-A", "other"], &["--node", "cores"]] {
         assert_eq!(ids(options), "", "{options:?}");
     }
     let failed = cluster.submit(&["--retries", "0", "--name", "fails"], "exit 3");
     cluster.ares(&["wait", &failed]).code(3);
-    for options in [&["-t", "failed", "-n", "fails"] as &[&str], &["--since", "1h", "-n", "fails"]] {
+    for options in [&["--state", "failed", "-n", "fails"] as &[&str], &["--since", "1h", "-n", "fails"]] {
         assert_eq!(ids(options), format!("{failed}\n"), "{options:?}");
     }
-    cluster.ares(&["queue", "-t", "busy"]).misused(&["\"busy\" is not a job state: use pending"]);
+    cluster.ares(&["queue", "--state", "busy"]).misused(&["\"busy\" is not a job state: use pending"]);
     cluster.ares(&["queue", "--since", "soon"]).refused(2, &["--since \"soon\" is not a valid time. For example, 7d"]);
     let none = "No pending or running jobs match; use --all to include finished jobs.";
     cluster.ares(&["queue", "-n", "fails"]).ok().says(&[none]);
     let all = cluster.ares(&["queue", "--all", "--long"]).ok();
     all.shows(&["GPU HOURS", "STARTED", "  by 2", "rank 0 exited with 3"]).says(&["Total: ", " GPU hours."]);
-    let runs = cluster.json(&["queue", "-w", "gpus"]);
+    let runs = cluster.json(&["queue", "--node", "gpus"]);
     assert!(runs[0]["started"].is_string() && runs[0]["run_ms"].is_u64(), "{runs}");
 }
 
@@ -365,11 +368,11 @@ fn machines(cluster: &Cluster) {
     }));
     let back = "ares node resume cores returns it to service";
     cluster
-        .ares(&["node", "out", "cores", "--reason", "new disk"])
+        .ares(&["node", "drain", "cores", "--reason", "new disk"])
         .ok()
         .says(&["Node cores accepts no new jobs", back]);
     cluster.ares(&["nodes", "cores"]).ok().shows(&["OUT", "new disk", back]);
-    assert_eq!(cluster.json(&["node", "ready", "cores"])["node"], "cores");
+    assert_eq!(cluster.json(&["node", "resume", "cores"])["node"], "cores");
     let nodes = cluster.json(&["nodes"]);
     assert!(nodes.as_array().expect("a list").iter().all(|node| node["state"] == "READY"), "{nodes}");
     let one = cluster.json(&["nodes", "cores"]);

@@ -51,7 +51,7 @@ fn chosen_and_cancelled(cluster: &Cluster) {
     cluster.ares(&["cancel", "--user", "ann"]).code(4).says(&["Cancelling 1 job of ann", "NOT_OWNER"]);
     by_ann(&["cancel", "--me", "--state", "pending"]).ok();
     // In a pipe the list comes once.
-    cluster.ares(&["queue", "-w"]).ok().says(&["No jobs are pending or running"]);
+    cluster.ares(&["queue", "--watch"]).ok().says(&["No jobs are pending or running"]);
 }
 
 /// Selecting some tasks does not select their whole array.
@@ -276,7 +276,7 @@ fn what_has_ended(cluster: &Cluster) {
     let history = |args: &[&str]| cluster.ares(&[&["history", "--since", "1h"], args].concat());
     history(&["--name", "a,b"]).ok().says(&["No finished jobs match."]);
     history(&["-n", "3"]).ok().says(&["No finished jobs match.", "--limit 3 to limit the number of jobs."]);
-    history(&["-t", "failed", "--name", "a*"]).ok().shows(&["GPU HOURS", "FAILED", "gpus: rank 0 exited with 4"]);
+    history(&["--state", "failed", "--name", "a*"]).ok().shows(&["GPU HOURS", "FAILED", "gpus: rank 0 exited with 4"]);
     assert_eq!(history(&["-o", "name", "--limit", "1"]).ok().out, format!("{job}\n"), "the newest comes first");
     let listed = history(&["-o", "json", &job]).json();
     assert_eq!((&listed[0]["exit_code"], &listed[0]["ran_on"][0]), (&4.into(), &"gpus".into()), "{listed}");
@@ -287,7 +287,7 @@ fn what_has_ended(cluster: &Cluster) {
     assert_eq!(table.lines().count() - 1, history(&["-o", "jsonl"]).ok().out.lines().count());
     history(&["--by", "user"]).ok().shows(&["JOBS", USER, "ann"]).says(&["Total: "]);
     assert_eq!(history(&["--until", "1h", "-o", "json"]).json(), serde_json::json!([]));
-    history(&["-t", "running"]).refused(2, &["a job that is RUNNING has not ended"]);
+    history(&["--state", "running"]).refused(2, &["a job that is RUNNING has not ended"]);
     cluster.ares(&["queue", "-o", "csv"]).refused(2, &["support -o csv"]);
 
     let file = cluster.path("events").display().to_string();

@@ -109,10 +109,10 @@ fn tenants(cluster: &Cluster) {
     cluster.ares(&["wait", &second]).ok();
     cluster.ares(&["cancel", &first]).ok();
     cluster.ares(&["wait", &first]).code(130);
-    let shares = cluster.json(&["share"]);
+    let shares = cluster.json(&["report", "share"]);
     let lab = shares.as_array().and_then(|all| all.iter().find(|tenant| tenant["name"] == "lab")).expect("lab");
     assert!(lab["usage_gpu_ms"].as_u64() > Some(0) && lab["fair_ppm"] == 750_000, "{lab}");
-    cluster.ares(&["share"]).ok().shows(&["75.0 %"]).says(&["half-life of 7d"]);
+    cluster.ares(&["report", "share"]).ok().shows(&["75.0 %"]).says(&["half-life of 7d"]);
     cluster.ares(&["tenant", "remove", "vision"]).ok();
     cluster.ares(&["submit", "--tenant", "vision", "--", "true"]).refused(3, &["TENANT_UNKNOWN"]);
 }

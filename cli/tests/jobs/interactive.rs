@@ -286,7 +286,7 @@ fn progress_is_shown(cluster: &Cluster) {
         command.env("TERM", "xterm");
         Terminal::start(command)
     };
-    let (mut waits, mut watches) = (at_a_terminal(&["wait", &array]), at_a_terminal(&["queue", "-w"]));
+    let (mut waits, mut watches) = (at_a_terminal(&["wait", &array]), at_a_terminal(&["queue", "--watch"]));
     for terminal in [&waits, &watches] {
         terminal.shows("[############............] 2 of 4 tasks have ended");
     }

@@ -248,7 +248,7 @@ fn a_secure_service_admits_only_authorized_callers() {
     let mut theirs = cluster.command(&["service", "deploy", "theirs", "--ready=/", "--", "true"]);
     theirs.env("ARES_TOKEN", &colleague);
     run(theirs).ok();
-    assert_eq!(cluster.json(&["user", "remove", "colleague"])["removed_services"], serde_json::json!(["theirs"]));
+    assert_eq!(cluster.json(&["people", "remove", "colleague"])["removed_services"], serde_json::json!(["theirs"]));
     cluster.ares(&["service", "show", "theirs"]).code(3);
 }
 

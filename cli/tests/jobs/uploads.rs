@@ -113,10 +113,10 @@ fn an_upload_survives_corruption_replica_replacement_and_a_restore() {
     assert!(cluster.path("r0/uploads/1.tgz").exists() && cluster.path("r1/uploads/1.tgz").exists());
 
     fs::write(cluster.path("r1/uploads/0.tgz"), "damaged").unwrap();
-    let save = ["cluster", "snapshot", "save", "backup", "--join-token", &cluster.token];
+    let save = ["backup", "save", "backup", "--join-token", &cluster.token];
     cluster.ares(&[&save[..], &["--server", &cluster.servers[1]]].concat()).ok();
-    assert_eq!(cluster.json(&["cluster", "snapshot", "inspect", "backup"])["uploads"], 2);
-    cluster.ares(&["cluster", "snapshot", "restore", "backup", "--dir", "restored"]).ok();
+    assert_eq!(cluster.json(&["backup", "inspect", "backup"])["uploads"], 2);
+    cluster.ares(&["backup", "restore", "backup", "--dir", "restored"]).ok();
     let archive = |dir: &str| fs::read(cluster.path(dir).join("uploads/0.tgz")).unwrap();
     assert_eq!(archive("restored"), archive("r0"));
 

@@ -82,7 +82,7 @@ fn the_tasks_of_a_sweep_are_read_together(cluster: &Cluster) {
     let rest = format!("{slow}_[1-5%1]");
     let queue = cluster.ares(&["queue"]).ok().out;
     assert!(queue.lines().any(|row| row.contains(&rest) && row.contains("PENDING")), "{queue}");
-    assert!(!cluster.ares(&["queue", "-t", "running"]).ok().out.contains(&rest));
+    assert!(!cluster.ares(&["queue", "--state", "running"]).ok().out.contains(&rest));
     cluster.ares(&["cancel", &slow]).ok();
 }
 

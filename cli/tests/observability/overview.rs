@@ -57,8 +57,8 @@ fn totals_count_arrays_gangs_and_shares() {
     assert_eq!(rows(cluster, "tenant", &[]), ["vision 1 4 1 0 3", "default 4 2.25 9 9 24"]);
     assert_eq!(rows(cluster, "partition", &[]), ["main 4 6 10 9 27 9/16", "far 1 0.25 0 0 0 5/8"]);
     assert_eq!(rows(cluster, "gpu-type", &[]), ["v100 4 6.25 1 0 3 9/16", "any 0 0 9 9 24 9/16", "none 1 0 0 0 0"]);
-    assert_eq!(rows(cluster, "user", &["-u", "bob", "-t", "running"]), ["bob 3 2.25 0 0 0"]);
-    assert_eq!(rows(cluster, "user", &[&array, "-t", "pending"]), ["bob 0 0 8 8 8"]);
+    assert_eq!(rows(cluster, "user", &["-u", "bob", "--state", "running"]), ["bob 3 2.25 0 0 0"]);
+    assert_eq!(rows(cluster, "user", &[&array, "--state", "pending"]), ["bob 0 0 8 8 8"]);
 
     let users = cluster.json(&["queue", "--by", "user"]);
     let limit = |tenant, per_user, limit: f64| json!({ "tenant": tenant, "per_user": per_user, "resource": "GPUS", "gpu_type": null, "used": 4.0, "limit": limit });

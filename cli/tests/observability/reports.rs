@@ -168,11 +168,11 @@ fn usage_reports_match_on_all_replicas_and_survive_restarts_and_a_restore() {
     };
     let wanted = [
         cluster.json(&["report", "usage", "--by", "day,tenant,user,gpu-type"])["rows"].clone(),
-        cluster.json(&["report", "service"])["tenants"].clone(),
+        cluster.json(&["report", "waits"])["tenants"].clone(),
     ];
     assert_eq!((&wanted[0][0]["user"], &wanted[0][0]["gpu_type"]), (&json!(USER), &json!("v100")));
     assert_eq!((&wanted[1][1]["tenant"], &wanted[1][1]["in_time"]), (&json!("lab"), &json!(1)));
-    cluster.ares(&["report", "service"]).ok().shows(&["100 %", "99.5 %: kept"]);
+    cluster.ares(&["report", "waits"]).ok().shows(&["100 %", "99.5 %: kept"]);
     cluster.ares(&["tenant", "show", "lab"]).ok().shows(&["99.5 % of its jobs start within 15m"]);
     cluster.ares(&["report", "usage"]).ok().shows(&["GPU HOURS", "vision"]).says(&["(UTC): "]);
     cluster
@@ -199,11 +199,11 @@ fn usage_reports_match_on_all_replicas_and_survive_restarts_and_a_restore() {
     cluster.servers.iter().for_each(|at| assert_eq!(reports(at), wanted));
 
     let (copy, restored) = (cluster.path("copy").display().to_string(), cluster.path("restored").display().to_string());
-    cluster.ares(&["cluster", "snapshot", "save", "--join-token", &cluster.token, &copy]).ok();
+    cluster.ares(&["backup", "save", "--join-token", &cluster.token, &copy]).ok();
     (0..3).for_each(|at| cluster.kill_replica(at));
     let peer = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").to_string();
     let places = ["--dir", &restored, "--listen", &cluster.servers[0], "--peer-listen", &peer];
-    run(ares(&[&["cluster", "snapshot", "restore", &copy][..], &places].concat())).ok();
+    run(ares(&[&["backup", "restore", &copy][..], &places].concat())).ok();
     cluster.run_agent("restored", ares(&["server", "--dir", &restored]));
     cluster.until("the copy is up", answers);
     assert_eq!(reports(&cluster.servers[0]), wanted);

@@ -276,7 +276,7 @@ fn guests_run_as(user: &str) {
 
     let job = munich.json(&["show", "last"]);
     let token = job["result"]["token"].as_str().and_then(|token| token.parse().ok()).expect("a token");
-    munich.ares(&["user", "set", "oscar", "operator"]).ok();
+    munich.ares(&["people", "set", "oscar", "operator"]).ok();
     let oscar: trust::AccessToken = authentication::token(&munich, "oscar").parse().expect("a token");
     let codes = async {
         let tls = trust::Tls::for_client(munich.ca.parse().expect("a CA")).expect("a client");

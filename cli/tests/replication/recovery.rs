@@ -59,23 +59,23 @@ fn nodes_rejoin_a_restored_cluster_with_the_old_join_token() {
     cluster.agent("n1", &[]);
     cluster.until_ready(1);
     let (copy, new) = (cluster.path("copy"), cluster.path("restored"));
-    let mut save = cluster.command(&["cluster", "snapshot", "save", "--join-token", &cluster.token]);
+    let mut save = cluster.command(&["backup", "save", "--join-token", &cluster.token]);
     save.arg(&copy);
     run(save).ok();
     cluster.kill_replica(0);
-    let mut restore: Command = ares(&["cluster", "snapshot", "restore", "--listen", &cluster.servers[0]]);
+    let mut restore: Command = ares(&["backup", "restore", "--listen", &cluster.servers[0]]);
     restore.args(["--peer-listen", "127.0.0.1:0"]).arg(&copy).arg("--dir").arg(&new);
     run(restore).misused(&["names no port"]);
     let peer =
         std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").to_string();
-    let mut restore = ares(&["cluster", "snapshot", "restore", "--listen", &cluster.servers[0]]);
+    let mut restore = ares(&["backup", "restore", "--listen", &cluster.servers[0]]);
     restore.args(["--peer-listen", &peer]).arg(&copy).arg("--dir").arg(&new);
     run(restore).ok().shows(&["reconnect automatically"]).says(&["--hold"]);
     let _server = start_replica(&new);
     cluster.until_ready(1);
     cluster.ares(&["backup", "confirm"]).code(5);
 
-    let mut everywhere = ares(&["cluster", "snapshot", "restore", "--listen", "0.0.0.0:7401"]);
+    let mut everywhere = ares(&["backup", "restore", "--listen", "0.0.0.0:7401"]);
     everywhere.args(["--peer-listen", "0.0.0.0:7400"]).arg(&copy).arg("--dir").arg(cluster.path("everywhere"));
     let output = run(everywhere).ok();
     assert!(!output.out.contains("that know 0.0.0.0"), "agents can't reach it there: {output:?}");
@@ -109,7 +109,7 @@ fn a_restored_cluster_does_not_rerun_jobs_that_started_after_the_backup() {
     );
     std::fs::write(&gate, "").expect("a file");
     let gang = cluster.submit(&["--hold", "--nodes", "2"], &script);
-    cluster.ares(&["cluster", "snapshot", "save", &copy, "--join-token", &cluster.token]).ok();
+    cluster.ares(&["backup", "save", &copy, "--join-token", &cluster.token]).ok();
     cluster.ares(&["release", &short, &gang]).ok();
     cluster.until_state(&short, "SUCCEEDED");
     let count = || std::fs::read_to_string(&starts).unwrap_or_default().lines().count();
@@ -120,7 +120,7 @@ fn a_restored_cluster_does_not_rerun_jobs_that_started_after_the_backup() {
 
     let addresses =
         ["--listen", &cluster.servers[0], "--peer-listen", members[0]["peer"].as_str().expect("an address")];
-    run(ares(&[&["cluster", "snapshot", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
+    run(ares(&[&["backup", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
     let _server = start_replica(Path::new(&new));
     cluster.until("n1 has reported", |cluster| cluster.ares(&["why", &gang]).out.contains("waiting for n2 to report"));
     cluster.agent("n2", &[]);
@@ -194,7 +194,7 @@ fn cli_calls_inside_a_job_survive_a_restore_at_another_address() {
         );
         cluster.submit(&["--hold", "--nodes", "2"], &script)
     });
-    cluster.ares(&["cluster", "snapshot", "save", &copy, "--join-token", &cluster.token]).ok();
+    cluster.ares(&["backup", "save", &copy, "--join-token", &cluster.token]).ok();
     for job in &jobs {
         cluster.ares(&["release", job]).ok();
         cluster.until_state(job, "RUNNING");
@@ -209,7 +209,7 @@ fn cli_calls_inside_a_job_survive_a_restore_at_another_address() {
     cluster.servers = vec![format!("127.0.0.2:{port}")];
     let addresses =
         ["--listen", &cluster.servers[0], "--peer-listen", members[0]["peer"].as_str().expect("an address")];
-    run(ares(&[&["cluster", "snapshot", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
+    run(ares(&[&["backup", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
     let _server = start_replica(Path::new(&new));
     cluster.agent("n1", GPUS);
     for job in &jobs {

@@ -76,7 +76,7 @@ fn no_command_lets_a_user_jump_the_queue_or_enter_a_closed_parent() {
     cluster.ares(&["tenant", "create", "lab"]).ok();
     cluster.ares(&["tenant", "create", "team", "--parent=lab"]).ok();
     let old = ann("ares submit --hold --tenant=lab --nice=-5 -- true").ok().out.trim().to_owned();
-    cluster.ares(&["user", "set", "bob", "user"]).ok();
+    cluster.ares(&["people", "set", "bob", "user"]).ok();
     assert_eq!(doctor(), "warning");
     cluster.ares(&["policy", "set", "--max-priority=0"]).ok();
     assert_eq!(doctor(), "ok");
@@ -110,7 +110,7 @@ fn no_command_lets_a_user_jump_the_queue_or_enter_a_closed_parent() {
     ann("ares submit --hold --tenant=team -- true").ok();
     cluster.ares(&["tenant", "set", "lab", "--default-for=bob"]).ok().says(&["--direct-members +bob"]);
     cluster.ares(&["tenant", "set", "lab", "--direct-members=+bob"]).ok();
-    cluster.ares(&["user", "remove", "bob"]).ok();
+    cluster.ares(&["people", "remove", "bob"]).ok();
     assert_eq!(cluster.json(&["tenant", "show", "lab"])["direct_members"], json!([]));
     cluster.ares(&["tenant", "set", "lab", "--direct-members=*"]).ok();
     ann("ares submit --hold --tenant=lab -- true").ok();

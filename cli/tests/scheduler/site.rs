@@ -26,7 +26,7 @@ fn an_exported_site_file_recreates_the_configuration() {
     site(&old, &["apply"], &lab).ok();
     assert_eq!(export(&old).replace(&format!("{} = \"admin\"\n", account()), ""), lab);
     old.ares(&["tenant", "set", "language", "--weight", "4", "--members", "eve"]).ok();
-    old.ares(&["user", "remove", "bob"]).ok();
+    old.ares(&["people", "remove", "bob"]).ok();
     let (exported, empty) = (export(&old), export(&new));
 
     for (valid, invalid, code) in [
@@ -101,7 +101,7 @@ fn job_defaults_reach_every_client_at_the_lowest_precedence() {
 #[test]
 fn only_an_admin_changes_defaults_that_affect_what_jobs_run() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
-    cluster.ares(&["user", "set", "oscar", "operator"]).ok();
+    cluster.ares(&["people", "set", "oscar", "operator"]).ok();
     let token = cluster.ares(&["token", "create", "--user=oscar", "--expires=1h"]).ok().out;
     let as_operator = |action: &str, defaults: &str| {
         fs::write(cluster.path("site.toml"), format!("[defaults]\n{defaults}\n")).unwrap();
@@ -152,8 +152,8 @@ fn a_site_file_is_rejected_for_the_same_changes_as_the_admin_commands() {
         ("policy set --lease=1s", "policy.lease = '1s'"),
         ("policy set --trace-collector=ftp://c.invalid", "policy.trace-collector = 'ftp://c.invalid'"),
         ("policy set --default-priority-class=slow", "policy.default-priority-class = 'slow'"),
-        ("user set ann boss", "roles.ann = 'boss'"),
-        ("user set root viewer", "roles.root = 'viewer'"),
+        ("people set ann boss", "roles.ann = 'boss'"),
+        ("people set root viewer", "roles.root = 'viewer'"),
     ] {
         refused(command, &[], text);
     }
@@ -257,9 +257,9 @@ fn no_list_of_users_takes_a_group_or_keeps_a_removed_user() {
     }
     let reservation = ["reservation", "create", "r", "--all", "--duration", "1h", "--users", "@vision"];
     cluster.ares(&reservation).refused(2, &["getent"]);
-    cluster.ares(&["user", "set", "@vision", "operator"]).refused(2, &["getent"]);
+    cluster.ares(&["people", "set", "@vision", "operator"]).refused(2, &["getent"]);
 
-    assert_eq!(cluster.json(&["user", "remove", "leaver"])["left_tenants"], json!(["a", "b"]));
+    assert_eq!(cluster.json(&["people", "remove", "leaver"])["left_tenants"], json!(["a", "b"]));
     let tenants = cluster.json(&["site", "export"])["tenants"].take();
     assert_eq!(tenants["a"], json!({ "members": ["root"], "direct-members": [] }));
     assert_eq!(tenants["b"]["members"], json!(["nobody"]));
@@ -270,13 +270,13 @@ fn an_old_site_file_cannot_readmit_a_removed_user() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     let old = "default-role = 'viewer'\nroles.leaver = 'operator'";
     site(&cluster, &["apply"], old).ok();
-    cluster.ares(&["user", "remove", "laever"]).ok().says(&["WARNING"]);
-    assert!(!cluster.ares(&["user", "remove", "leaver"]).ok().err.contains("WARNING"));
-    cluster.ares(&["user", "set", "--newcomers", "none"]).ok();
+    cluster.ares(&["people", "remove", "laever"]).ok().says(&["WARNING"]);
+    assert!(!cluster.ares(&["people", "remove", "leaver"]).ok().err.contains("WARNING"));
+    cluster.ares(&["people", "set", "--newcomers", "none"]).ok();
     for verb in ["diff", "apply"] {
         site(&cluster, &[verb], old).code(5).says(&["line 2,"]);
     }
     site(&cluster, &["apply"], &old.replace("operator", "none")).ok();
-    cluster.ares(&["user", "set", "leaver", "user"]).ok();
+    cluster.ares(&["people", "set", "leaver", "user"]).ok();
     site(&cluster, &["apply"], old).ok();
 }

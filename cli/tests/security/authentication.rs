@@ -237,11 +237,11 @@ fn a_restored_secure_cluster_starts_only_with_its_ca_key_or_the_open_flag() {
     cluster.ares(&["people", "set", "oscar", "operator"]).ok();
     let job = cluster.submit(&["--hold"], "true");
     let (copy, server) = (cluster.path("copy").display().to_string(), cluster.servers[0].clone());
-    cluster.ares(&["cluster", "snapshot", "save", "--join-token", &cluster.token, &copy]).ok();
+    cluster.ares(&["backup", "save", "--join-token", &cluster.token, &copy]).ok();
     cluster.kill_replica(0);
     let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
     let restore = |dir: &str, more: &[&str]| {
-        let line = ["cluster", "snapshot", "restore", &copy, "--dir", dir, "--listen", &server];
+        let line = ["backup", "restore", &copy, "--dir", dir, "--listen", &server];
         run(ares(&[&line[..], &["--peer-listen", &free.to_string()], more].concat()))
     };
 
@@ -326,7 +326,7 @@ fn token_revocation_ends_a_shell_and_user_removal_cancels_their_jobs() {
     assert_eq!(cluster.json(&["show", &running])["state"], "RUNNING");
 
     token(&cluster, "alice");
-    assert_eq!(cluster.json(&["user", "remove", "alice"])["revoked"], serde_json::json!(["alice"]));
+    assert_eq!(cluster.json(&["people", "remove", "alice"])["revoked"], serde_json::json!(["alice"]));
     cluster.until_state(&running, "CANCELLED");
     cluster.until_state(&held, "CANCELLED");
     by(&bob, &cluster, &["cancel", &other]).ok();
@@ -551,7 +551,7 @@ fn slurm_commands_handle_another_users_job() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.agent("node", &["--run-as", &account(), "--gpus", "sim:dgx1-v100"]);
     cluster.ares(&["partition", "set", "gpu"]).ok();
-    cluster.ares(&["user", "set", "carol", "admin"]).ok();
+    cluster.ares(&["people", "set", "carol", "admin"]).ok();
     let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| token(&cluster, user));
     let slurm = |token: &str, key: &str, words: &[&str]| {
         let mut command = cluster.command(&words[1..]);

@@ -78,7 +78,7 @@ def offboard(lab: Lab) -> None:
     job = erin.submit("--gpus 1 -- sleep infinity")
     erin.run("ares service deploy left-behind --ready / -- true")
     erin.await_start(job)
-    olga.run("ares user remove erin")
+    olga.run("ares people remove erin")
     olga.await_end(job, "CANCELLED")
     equal(olga.json("service list"), [], "the services")
     olga.attempt("ares site apply site.toml")

@@ -69,7 +69,7 @@ class Table:
                         self.record(launcher, interruption, NoEvidence(failure))
                 if new and isinstance(cluster, Testbed):
                     shutil.rmtree(cluster.dir / "backup", ignore_errors=True)
-                    cluster.ares("cluster", "snapshot", "save", str(cluster.dir / "backup"))
+                    cluster.ares("backup", "save", str(cluster.dir / "backup"))
                 column = Column(cluster, list(jobs.values()), self.outage)
                 self.run_column(column, interruption)
                 for job in column.failures:

@@ -202,7 +202,7 @@ def restore(column: Column) -> None:
     bed.kill(REPLICA)
     bed.data = bed.dir / "restored"
     addresses = (f"--listen={bed.env['ARES_SERVER']}", f"--peer-listen={peer}")
-    bed.ares("cluster", "snapshot", "restore", str(bed.dir / "backup"), f"--dir={bed.data}", *addresses)
+    bed.ares("backup", "restore", str(bed.dir / "backup"), f"--dir={bed.data}", *addresses)
     bed.start_replica(REPLICA)
     bed.await_nodes(NODES[0], bed.victim)
     column.each(Job.await_replication)

@@ -124,7 +124,7 @@ def _warning(value: Any) -> dict[str, int]:
 
 
 def _rank_variables(value: Any) -> dict[str, bool]:
-    choice = _match("(on|always)|off|(auto)", value, "on, off or auto")
+    choice = _match("(on)|off|(auto)", value, "on, off or auto")
     return {"auto_rank_variables": True} if choice[2] else {"rank_variables": bool(choice[1])}
 
 

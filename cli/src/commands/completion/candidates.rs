@@ -64,18 +64,11 @@ impl<'a> CursorContext<'a> {
     }
 
     fn long(&self, name: &str) -> Option<&'a Arg> {
-        let has_name = |option: &&Arg| {
-            option.get_long() == Some(name) || option.get_all_aliases().is_some_and(|all| all.contains(&name))
-        };
-        self.command.get_arguments().find(has_name)
+        self.command.get_arguments().find(|option| option.get_long() == Some(name))
     }
 
     fn short(&self, letter: char) -> Option<&'a Arg> {
-        let has_letter = |option: &&Arg| {
-            option.get_short() == Some(letter)
-                || option.get_all_short_aliases().is_some_and(|all| all.contains(&letter))
-        };
-        self.command.get_arguments().find(has_letter)
+        self.command.get_arguments().find(|option| option.get_short() == Some(letter))
     }
 
     /// The option at the end of `-lu`, if its value is the next word and not the rest of this one.
@@ -244,7 +237,7 @@ mod tests {
         has("help ex", "exit-codes");
         has("help node ", "drain");
         has("queue --state ", "running");
-        has("queue -t running,p", "running,pending");
+        has("queue --state running,p", "running,pending");
         assert!(!words("").iter().any(|word| word == "complete" || word == "man"), "they are hidden");
         for (line, less_common) in
             [("", "share"), ("submit --", "--gpu-ids"), ("backup ", "save"), ("config ", "start")]

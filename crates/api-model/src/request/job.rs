@@ -105,7 +105,7 @@ pub struct JobRequest {
     #[schemars(extend("enum" = GPU_IDS))]
     #[schemars(description = "How CUDA_VISIBLE_DEVICES identifies GPUs; defaults to uuid")]
     pub gpu_ids: String,
-    /// Set RANK, LOCAL_RANK, WORLD_SIZE and related variables: `on` (or `always`), `off` for frameworks that launch
+    /// Set RANK, LOCAL_RANK, WORLD_SIZE and related variables: `on`, `off` for frameworks that launch
     /// their own processes, or `auto` to set them only if the job has several ranks [default: auto]
     #[arg(long, value_name = "on|off|auto", value_parser = rank_variables())]
     #[arg(help_heading = MACHINES, hide_possible_values = true)]

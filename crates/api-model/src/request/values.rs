@@ -162,7 +162,7 @@ pub(super) fn at_least(minimum: i64) -> RangedI64ValueParser<u32> {
 }
 
 pub(super) fn rank_variables() -> impl TypedValueParser<Value = RankVariables> {
-    PossibleValuesParser::new(["on", "off", "auto", "always"]).map(|text| match text.as_str() {
+    PossibleValuesParser::new(["on", "off", "auto"]).map(|text| match text.as_str() {
         "off" => RankVariables::Off,
         "auto" => RankVariables::Auto,
         _ => RankVariables::On,

@@ -20,7 +20,7 @@ pub struct Common {
     #[arg(long, short = 'u', value_name = "USER", value_delimiter = ',')]
     user: Vec<String>,
     /// Filter by state, such as running, pending or failed
-    #[arg(long, short = 't', value_name = "STATE", value_delimiter = ',')]
+    #[arg(long, value_name = "STATE", value_delimiter = ',')]
     state: Vec<State>,
     /// Filter by job name; * is a wildcard
     #[arg(long, short = 'n', value_name = "NAME", value_delimiter = ',')]
@@ -29,7 +29,7 @@ pub struct Common {
     #[arg(long, short = 'A', value_name = "TENANT", value_delimiter = ',')]
     tenant: Vec<String>,
     /// Filter by node, such as n1,n2 or gpu[01-04]
-    #[arg(long, short = 'w', visible_alias = "nodelist", value_name = "NODE", value_delimiter = ',')]
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
     node: Vec<String>,
     /// Filter by a label of `ares submit --label`; * is a wildcard in the value. Repeat it to require several
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -63,7 +63,7 @@ pub struct Selection {
     #[arg(value_name = "JOB")]
     words: Vec<JobSelector>,
     /// Show only your own jobs
-    #[arg(long, visible_alias = "mine", conflicts_with = "user")]
+    #[arg(long, conflicts_with = "user")]
     me: bool,
     #[command(flatten)]
     by: Common,
@@ -95,17 +95,6 @@ pub struct JobQuery {
 }
 
 impl Selection {
-    /// Adds the value of `ares queue -w`: a job, or nodes as in squeue. Returns whether it is a job.
-    pub fn also(&mut self, text: &str) -> bool {
-        let word = text.parse::<JobSelector>().ok().filter(|word| word.name().is_none());
-        let is_job = word.is_some();
-        match word {
-            Some(word) => self.words.push(word),
-            None => self.by.node.extend(text.split(',').map(str::to_owned)),
-        }
-        is_job
-    }
-
     pub async fn read(&self, client: &Client) -> Result<JobQuery, Failure> {
         let me = if self.me { shown_user(client).await? } else { String::new() };
         let mut words = Vec::new();
@@ -223,18 +212,18 @@ mod tests {
             ("-u ann,bob", true),
             ("-u bob", false),
             ("--me", false),
-            ("-t running", true),
-            ("-t PD,R", true),
-            ("-t pending", false),
+            ("--state running", true),
+            ("--state PD,R", true),
+            ("--state pending", false),
             ("-n train", false),
             ("-n 'train*'", true),
-            ("-n '*a*-7' -A lab -w n1,n2", true),
-            ("-n 'train*' -A lab -w n2", false),
-            ("-w 'n[0,1]'", true),
-            ("-w 'n[2-9]'", false),
+            ("-n '*a*-7' -A lab --node n1,n2", true),
+            ("-n 'train*' -A lab --node n2", false),
+            ("--node 'n[0,1]'", true),
+            ("--node 'n[2-9]'", false),
             ("--tenant other", false),
             ("17", true),
-            ("3 10-20 -t running", true),
+            ("3 10-20 --state running", true),
             ("18 17_3", false),
         ] {
             let chosen = chosen(line);
@@ -264,15 +253,8 @@ mod tests {
         let pending = v1::Job { attempts: attempts.into(), ..Default::default() };
         let running = v1::Job { token: 3, ..pending.clone() };
         let finished = v1::Job { ended_unix_ms: 1, ..pending.clone() };
-        let matches = |job: &v1::Job| ["-w n1", "-w n2"].map(|line| chosen(line).has(job));
+        let matches = |job: &v1::Job| ["--node n1", "--node n2"].map(|line| chosen(line).has(job));
         assert_eq!([&pending, &running, &finished].map(matches), [[false, true], [false, false], [true, true]]);
-    }
-
-    #[test]
-    fn the_w_option_takes_a_node_list_or_a_job() {
-        let mut of = Selection::default();
-        assert_eq!(["n1,n2", "17_3"].map(|text| of.also(text)), [false, true]);
-        assert_eq!((of.by.node.join(" "), of.words.len()), ("n1 n2".to_owned(), 1));
     }
 
     #[test]

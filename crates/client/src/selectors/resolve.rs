@@ -29,7 +29,7 @@ pub struct Jobs {
     #[arg(value_name = "JOB")]
     words: Vec<JobSelector>,
     /// Select all your pending and running jobs or, if jobs are listed, only yours among them
-    #[arg(long, visible_alias = "mine", conflicts_with = "user")]
+    #[arg(long, conflicts_with = "user")]
     me: bool,
     #[command(flatten)]
     by: Common,

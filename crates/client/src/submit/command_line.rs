@@ -56,10 +56,7 @@ fn has_optional_value(option: &Arg) -> bool {
 fn of_word<'a>(command: &'a Command, word: &str, at: usize) -> Option<(Vec<ParsedOption<'a>>, bool)> {
     if let Some(long) = word.strip_prefix("--").filter(|long| !long.is_empty()) {
         let (name, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value.to_owned())));
-        let has_name = |option: &&Arg| {
-            option.get_long() == Some(name) || option.get_all_aliases().is_some_and(|all| all.contains(&name))
-        };
-        let option = command.get_arguments().find(has_name)?;
+        let option = command.get_arguments().find(|option| option.get_long() == Some(name))?;
         let takes_next = option.get_action().takes_values() && value.is_none();
         return Some((vec![ParsedOption { option, value, at }], takes_next));
     }

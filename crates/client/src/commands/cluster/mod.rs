@@ -29,7 +29,6 @@ pub enum Verb {
         replicas: Option<usize>,
     },
     /// List the replicas, as seen by the leader
-    #[command(alias = "list")]
     Members,
     /// Add a replica as a learner; it becomes a voter once it has caught up
     Add {
@@ -52,7 +51,6 @@ pub enum Verb {
         id: String,
     },
     /// Remove a replica, unless that would leave the others without a quorum
-    #[command(alias = "delete")]
     Remove {
         /// Replica ID or address, as shown by `ares cluster members`
         #[arg(value_name = "REPLICA")]

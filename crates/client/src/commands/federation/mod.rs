@@ -56,7 +56,6 @@ enum Verb {
     /// Declare a partner permanently lost and requeue the jobs sent to it; any that it is still running will run twice
     WriteOff(loans::WriteOff),
     /// End a partnership once neither cluster has the other's jobs; ends it on both sides if the partner is reachable
-    #[command(alias = "remove")]
     Leave {
         /// Name of the partner cluster
         partner: String,

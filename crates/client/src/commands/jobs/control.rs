@@ -50,7 +50,7 @@ EXAMPLES:
   ares cancel --signal USR1 17       # send a signal without cancelling
   ares cancel --signal KILL 17       # cancel without a grace period
   ares cancel --me                   # cancel all your jobs
-  ares cancel -t pending -n 'eval*'  # cancel your pending jobs with matching names";
+  ares cancel --state pending -n 'eval*'  # cancel your pending jobs with matching names";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {

@@ -219,19 +219,17 @@ enum Verbs {
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
     /// Stop scheduling jobs on a node until `ares node resume`; running jobs continue unless --evict-after is given
-    #[command(visible_alias = "out")]
     Drain {
         /// Nodes, such as n01 or gpu[01-04] (see `ares nodes`)
         node: String,
         /// Requeue jobs still running on the node after this long, such as 30m; 0 requeues them immediately
-        #[arg(long, alias = "deadline", value_name = "TIME")]
+        #[arg(long, value_name = "TIME")]
         evict_after: Option<String>,
         /// Reason to show to users. In a range, nodes that already have a reason keep it
         #[arg(long, default_value = DEFAULT_REASON, value_parser = clap::builder::NonEmptyStringValueParser::new())]
         reason: String,
     },
     /// Return a drained node to service
-    #[command(visible_alias = "ready")]
     Resume {
         /// Nodes, such as n01 or gpu[01-04]. In a range, those with another reason than most stay out of service
         node: String,
@@ -242,7 +240,6 @@ enum Verb {
     },
     /// Remove a retired node from all lists and reservations. It reappears if its agent reconnects, which in a secure
     /// cluster requires a new invitation
-    #[command(alias = "delete")]
     Remove {
         /// Node name
         node: String,

@@ -24,7 +24,6 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
     /// Create a license or change its count. Jobs request it with --device NAME:N; running jobs keep theirs
-    #[command(aliases = ["create", "add"])]
     Set {
         /// License name, 1 to 64 characters (a-z 0-9 . _ -)
         license: String,

@@ -32,12 +32,10 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
     /// Create or replace a partition for `sbatch --partition`; omitted options are reset to their defaults
-    #[command(aliases = ["create", "add"])]
     Set(SetArgs),
     /// List partitions and their nodes
     List,
     /// Remove a partition; existing jobs keep the nodes and limits they were submitted with
-    #[command(aliases = ["delete", "rm"])]
     Remove {
         /// Partition name
         partition: String,

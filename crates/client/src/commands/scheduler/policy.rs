@@ -32,7 +32,6 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
     /// Show the current policy
-    #[command(alias = "list")]
     Show,
     /// Change the given settings, effective from the next scheduling cycle
     Set(Box<Set>),

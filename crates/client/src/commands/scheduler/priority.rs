@@ -30,14 +30,12 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
     /// Create a priority class
-    #[command(alias = "add")]
     Create(Set),
     /// Replace all settings of a priority class
     Set(Set),
     /// List priority classes, highest first
     List,
     /// Remove a priority class; existing jobs keep their priority
-    #[command(alias = "delete")]
     Remove {
         /// Priority class name
         priority: String,

@@ -32,7 +32,6 @@ EXAMPLES:
   ares reservation create fans --maintenance --nodes n01,n02 --start now+2d --duration 4h
   ares reservation create demo --count 2 --gpu-type h100 --tenants lab --start now+1h --duration 30m
   ares submit --reservation demo --nodes 2 --gpus-per-node 8 -- python3 train.py")]
-    #[command(alias = "add")]
     Create(Box<Create>),
     /// Change a reservation in one step, so that no other job takes its nodes meanwhile; omitted options stay unchanged
     #[command(after_help = "\
@@ -48,7 +47,6 @@ EXAMPLES:
         reservation: String,
     },
     /// End a reservation now, opening its nodes to all jobs; running jobs continue
-    #[command(alias = "remove")]
     Delete {
         /// Reservation name
         reservation: String,

@@ -39,7 +39,6 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
     /// Create a tenant
-    #[command(alias = "add")]
     Create(Set),
     /// Change the given settings of a tenant, keeping the others
     Set(Set),
@@ -51,7 +50,6 @@ enum Verb {
     /// List tenants as a tree, with their usage and limits
     List,
     /// Remove a tenant that has no jobs or subtenants
-    #[command(alias = "delete")]
     Remove {
         /// Tenant name
         tenant: String,
@@ -136,7 +134,7 @@ pub(crate) struct Set {
     #[arg(long, value_name = "TIME")]
     start_within: Option<String>,
     /// Percentage of jobs that should meet the --start-within target [default: 95]
-    #[arg(long, alias = "share", value_name = "PERCENT")]
+    #[arg(long, value_name = "PERCENT")]
     start_share: Option<String>,
 }
 

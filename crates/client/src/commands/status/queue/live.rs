@@ -1,4 +1,4 @@
-//! `ares queue -w`: a screen that is drawn anew until Ctrl-C.
+//! `ares queue --watch`: a screen that is drawn anew until Ctrl-C.
 
 use std::process::ExitCode;
 use std::time::Duration;

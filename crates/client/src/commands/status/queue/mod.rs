@@ -62,9 +62,6 @@ pub struct Args {
     /// Refresh the list until you press Ctrl-C; needs a terminal
     #[arg(long)]
     watch: bool,
-    /// Short for --watch or, if followed by node names, for --node
-    #[arg(short = 'w', value_name = "NODE")]
-    watch_or_node: Option<Option<String>>,
     /// Include jobs in partner clusters, shown as NAME/JOB
     #[arg(long, conflicts_with_all = ["all", "since", "watch", "stale"])]
     clusters: bool,
@@ -92,19 +89,14 @@ const LONG_HEADS: [&str; 14] = [
     "NODES / REASON",
 ];
 
-pub fn run(mut args: Args, global: Global) -> Outcome {
-    let is_live = match args.watch_or_node.take() {
-        Some(Some(named)) => args.jobs.also(&named) || args.watch,
-        Some(None) => true,
-        None => args.watch,
-    };
+pub fn run(args: Args, global: Global) -> Outcome {
     let client = client(&global)?;
     runtime()?.block_on(async {
         let list = QueueQuery::read(&args, &client, global.output).await?;
         if args.clusters {
             return clusters::show(&client, &list).await;
         }
-        let open_screen = || (is_live && global.output == Format::Table).then(Screen::open).flatten();
+        let open_screen = || if args.watch && global.output == Format::Table { Screen::open() } else { None };
         if let Some(by) = &args.by {
             return summary::show(&client, &list, by, open_screen).await;
         }

@@ -3,7 +3,7 @@
 mod budget;
 mod efficiency;
 mod idle;
-pub mod share;
+mod share;
 mod usage;
 mod waits;
 
@@ -38,7 +38,6 @@ enum Verb {
     /// List running jobs whose GPUs are idle
     Idle(idle::Args),
     /// Show how long each tenant's jobs waited to start, compared with its target
-    #[command(alias = "service")]
     Waits(waits::Args),
     /// Show each tenant's usage and fair share
     Share,

@@ -28,7 +28,7 @@ pub struct Args {
     #[arg(long, short = 'u', value_name = "USER")]
     user: Option<String>,
     /// Show only your own usage
-    #[arg(long, visible_alias = "mine", conflicts_with = "user")]
+    #[arg(long, conflicts_with = "user")]
     me: bool,
     /// Show only this GPU type
     #[arg(long, value_name = "TYPE")]
