@@ -232,13 +232,10 @@ def run_table(args: argparse.Namespace, workload: Workload, table: Table, releas
 
 def run_upgrade(args: argparse.Namespace, root: Path, launchers: Sequence[Launcher], results: list[str]) -> None:
     release = Release(Path(args.test_data), root / "ares") if args.test_data else None
-    if not release or not release.archive.exists():
+    if not release or not release.released.archive.exists():
         print(f"SKIPPED: {UPGRADE.name}, which needs the last release's binary in ARES_TEST_DATA")
         return
     release.install()
-    if any(launcher.persists for launcher in launchers) and not release.has_option("--persist"):
-        print(f"SKIPPED: {UPGRADE.name} with --persist, which {release.version} lacks")
-        launchers = [launcher for launcher in launchers if not launcher.persists]
     table = Table(launchers, [UPGRADE], args.outage, results)
     run_table(args, create_workload(args, root / "upgraded-jobs", release), table, release)
 

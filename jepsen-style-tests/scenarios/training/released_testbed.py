@@ -1,20 +1,13 @@
 """A testbed that starts with the last release, and is upgraded as docs/admin/upgrade.md describes."""
 
-import lzma
-import os
-import re
 import shutil
-import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from harness import REPO
-
+from ..upgrades.releases import released_binaries
 from .testbed import REPLICA, Testbed
 
 REPLICAS = (REPLICA, "replica2", "replica3")
-# Its first table lists the releases.
-RELEASE_LIST = REPO / "docs/reference/compatibility.md"
 
 
 class Release:
@@ -22,20 +15,16 @@ class Release:
 
     def __init__(self, test_data: Path, binary: Path) -> None:
         self.binary = binary
-        self.version, commit = re.findall(r"^\| ([\d.]+) \|.*\| (\w+) \|$", RELEASE_LIST.read_text(), re.MULTILINE)[-1]
-        self.archive = test_data / "released" / commit / f"ares-{os.uname().machine}-linux.xz"
+        self.released = released_binaries(test_data)[-1]
 
     def install(self, successor: str | None = None) -> None:
         """Atomically installs the release, or its successor."""
         staged = self.binary.with_suffix(".new")
-        with open(successor, "rb") if successor else lzma.open(self.archive) as source, staged.open("wb") as target:
-            shutil.copyfileobj(source, target)
-        staged.chmod(0o755)
+        if successor:
+            shutil.copy(successor, staged)
+        else:
+            self.released.unpack(staged)
         staged.rename(self.binary)
-
-    def has_option(self, option: str) -> bool:
-        """Whether the installed `ares submit` has it."""
-        return option in subprocess.check_output([self.binary, "submit", "--help"], text=True).split()
 
 
 class ReleasedTestbed(Testbed):

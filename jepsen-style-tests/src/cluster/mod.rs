@@ -294,7 +294,7 @@ impl Cluster {
     /// Whether the replica logs this event after the first `offset` bytes. A thread of its own writes its log, so the
     /// line may appear after the replica has acted on it.
     pub async fn logs_event(&self, at: usize, offset: usize, event: &str) -> bool {
-        let is_logged = async |cluster: &Self| log_events::reports(&cluster.replica_log(at)[offset..], event);
+        let is_logged = async |cluster: &Self| log_events::has_event(&cluster.replica_log(at)[offset..], event);
         self.try_until(event, LOG_DELAY, is_logged).await.is_ok()
     }
 
