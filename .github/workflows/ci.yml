@@ -28,8 +28,6 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The API check builds the released commits.
-          fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install
