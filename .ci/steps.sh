@@ -67,6 +67,7 @@ interfaces rustdoc          compute 2400  document
 release    proto-api        compute 2400  .ci/proto-api
 release    aarch64          compute 3600  check_aarch64
 release    upgrades         cluster 2400  with_data jepsen-style-tests/released
+release    older-releases   cluster 2400  jepsen-style-tests/scenario older-releases
 release    mixed-nemesis    cluster 3600  with_data as_root try_mixed_nemesis
 release    packages         cluster 1200  packaging/try
 release    systemd          cluster  600  as_root packaging/try-systemd
