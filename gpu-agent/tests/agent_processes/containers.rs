@@ -261,7 +261,7 @@ async fn a_container_stops_with_its_last_rank_even_without_an_agent() {
     site.start(&leader.addr);
     labelled(&leader).await;
     let machine = leader.registered(1).await.machine.unwrap().machine_id;
-    let holders = |token: u64| with_argument(&format!("ares-{}-{token}", hex::encode(machine)));
+    let holders = |token: u64| with_argument(&format!("ares-{}-{token}", hex::encode(&machine)));
     let script = "echo up; until [ -e end$RANK ]; do sleep 0.02; done";
     for (token, ranks) in [(919, 2), (920, 1)] {
         leader.set_body(body(token, "r.example/any", script));
@@ -460,7 +460,7 @@ async fn a_podman_job_keeps_its_user_limits_and_grace_period() {
     signal(site.shim(915, 0).number, "KILL");
     until("all ended with the shim", || with_argument(&word).is_empty()).await;
     for token in 912..=915 {
-        let name = format!("ares-{}-{token}", hex::encode(machine));
+        let name = format!("ares-{}-{token}", hex::encode(&machine));
         until("its container is over", || with_argument(&name).is_empty()).await;
     }
 }

@@ -58,7 +58,7 @@ impl Golden {
     }
 
     fn bytes(&mut self, name: &str, bytes: &[u8]) {
-        let hex = hex::encode(&bytes);
+        let hex = hex::encode(bytes);
         assert!(self.new.insert(name.into(), hex).is_none(), "two samples are named {name}");
     }
 
