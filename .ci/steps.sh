@@ -64,7 +64,6 @@ interfaces tests-with-tools cluster 3600  as_root run_tests_with_tools
 interfaces slurm-comparison cluster 3600  as_root jepsen-style-tests/scenarios/slurm/nightly
 interfaces clippy-client    compute 1200  cargo clippy --workspace --bin ares --no-default-features --locked -- -D warnings
 interfaces rustdoc          compute 2400  document
-release    proto-api        compute 2400  .ci/proto-api
 release    aarch64          compute 3600  check_aarch64
 release    upgrades         cluster 2400  with_data jepsen-style-tests/released
 release    older-releases   cluster 2400  jepsen-style-tests/scenario older-releases
