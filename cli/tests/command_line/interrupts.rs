@@ -38,24 +38,17 @@ fn an_interrupted_submit_warns_that_the_job_may_exist() {
 
 #[test]
 fn run_can_be_interrupted_while_the_cluster_is_unresponsive() {
-    // For the first job it asks for the cluster's level before the submission.
-    for (options, is_sent) in [(["--nice", "1"], false), (["--name", "x"], true)] {
-        let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let server = silent.local_addr().expect("its address").to_string();
-        let mut command =
-            ares(&[&["run", "--server", &server, "--timeout", "600"][..], &options, &["--", "true"]].concat());
-        let mut run = command.stderr(Stdio::piped()).spawn().expect("ares starts");
-        let _connection = silent.accept().expect("its call");
-        let mut lines = BufReader::new(run.stderr.take().expect("piped")).lines().map_while(Result::ok);
-        let interrupt = || kill_process(Pid::from_child(&run), Signal::TERM).expect("it runs");
-        interrupt();
-        if is_sent {
-            assert!(lines.any(|line| line.contains("Press Ctrl-C again to exit without waiting")));
-            interrupt();
-        }
-        assert_eq!(lines.collect::<String>().contains("may have been submitted"), is_sent);
-        assert_eq!(run.wait().expect("its end").code(), Some(143));
-    }
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let server = silent.local_addr().expect("its address").to_string();
+    let mut command = ares(&["run", "--server", &server, "--timeout", "600", "--", "true"]);
+    let mut run = command.stderr(Stdio::piped()).spawn().expect("ares starts");
+    let _connection = silent.accept().expect("its call");
+    let mut lines = BufReader::new(run.stderr.take().expect("piped")).lines().map_while(Result::ok);
+    kill_process(Pid::from_child(&run), Signal::TERM).expect("it runs");
+    assert!(lines.any(|line| line.contains("Press Ctrl-C again to exit without waiting")));
+    kill_process(Pid::from_child(&run), Signal::TERM).expect("it runs");
+    assert!(lines.collect::<String>().contains("may have been submitted"));
+    assert_eq!(run.wait().expect("its end").code(), Some(143));
 }
 
 /// A pipe that blocks its writer.

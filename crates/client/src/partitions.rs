@@ -13,13 +13,7 @@ pub const MAIN: &str = proto::filter::MAIN_PARTITION;
 /// `with_nodes`: with the names of their nodes.
 pub async fn all(client: &Client, with_nodes: bool) -> Result<Vec<v1::Partition>, Error> {
     let request = v1::ListPartitionsRequest { read: read_mode(false), nodes: with_nodes };
-    let set = match client.list_partitions(request).await {
-        Ok(reply) => reply.partitions,
-        // Earlier releases have no partitions.
-        Err(Error::Refused { code: tonic::Code::Unimplemented, .. }) => Vec::new(),
-        Err(error) => return Err(error),
-    };
-    Ok(with_main(set))
+    Ok(with_main(client.list_partitions(request).await?.partitions))
 }
 
 /// Restricting some nodes to one tenant must not leave the other tenants without a partition.

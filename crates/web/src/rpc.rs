@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use api_model::request::{LevelRequirement, NeedsLevel};
+use api_model::request::{NeedsLevel, check_level};
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use futures::future::BoxFuture;
@@ -117,27 +117,11 @@ impl RpcClient {
         self.read(call!(cluster, status, v1::StatusRequest {})).await
     }
 
-    /// Refuses a request with fields that a leader of an earlier release would silently drop.
+    /// Refuses a request with a field that the cluster's feature level lacks.
     pub(crate) async fn require_level_of(&self, request: &(impl NeedsLevel + Sync)) -> Result<(), Problem> {
-        let fields = request.level_requirements();
-        if fields.is_empty() { Ok(()) } else { check_level(fields, self.status().await?.level.max(1)) }
-    }
-
-    /// Refuses these fields below feature level 2: a leader of an earlier release would silently drop them.
-    pub(crate) async fn require_level_2(&self, fields: &[&str]) -> Result<(), Problem> {
-        self.require_level(2, fields).await
-    }
-
-    pub(crate) async fn require_level(&self, needed: u32, fields: &[&str]) -> Result<(), Problem> {
-        if fields.is_empty() {
-            return Ok(());
-        }
-        let level = self.status().await?.level.max(1);
-        if level < needed {
-            let what = format!("{} needs feature level {needed}, the cluster uses {level}", fields.join(", "));
-            return Err(error::refusal(reason::LEVEL_TOO_OLD, what).into());
-        }
-        Ok(())
+        let Some(field) = request.new_field() else { return Ok(()) };
+        check_level(field.key, self.status().await?.level)
+            .map_err(|what| error::refusal(reason::LEVEL_TOO_OLD, what).into())
     }
 
     /// Makes a read-only call, retrying while no leader responds.
@@ -246,29 +230,4 @@ impl Service<Request<Body>> for RpcClient {
         }
         self.services.call(request)
     }
-}
-
-/// Refuses the fields that need more than the cluster's `level`.
-pub(crate) fn check_level(mut fields: Vec<LevelRequirement>, level: u32) -> Result<(), Problem> {
-    /// The order in the released message about a job; other fields follow.
-    const ORDER: [&str; 12] = [
-        "script",
-        "items",
-        "nice",
-        "after",
-        "devices",
-        "stdout",
-        "stderr",
-        "mail_types",
-        "image",
-        "gpu_ids",
-        "rank_variables",
-        "warning",
-    ];
-    fields.retain(|field| field.level > level);
-    let Some(needed) = fields.iter().map(|field| field.level).max() else { return Ok(()) };
-    let mut keys: Vec<&str> = fields.iter().map(|field| field.key).collect();
-    keys.sort_by_key(|key| ORDER.iter().position(|known| known == key).unwrap_or(ORDER.len()));
-    let what = format!("{} needs feature level {needed}, the cluster uses {level}", keys.join(", "));
-    Err(error::refusal(reason::LEVEL_TOO_OLD, what).into())
 }

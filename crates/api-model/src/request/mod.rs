@@ -4,7 +4,6 @@
 //! A new field goes into `job.rs` (definition, request to gRPC), `spec.rs` (gRPC to flags) and `levels.rs`. They
 //! destructure exhaustively, so the build fails until the field is in each.
 
-mod control;
 pub mod defaults;
 mod gpus;
 mod input;
@@ -26,9 +25,9 @@ mod values;
 pub use gpus::{GpuCount, Gpus};
 pub use input::Input;
 pub use job::JobRequest;
-pub use levels::{LevelRequirement, NeedsLevel};
+pub use levels::{NeedsLevel, NewField, check_level};
 pub use service::{InstanceRange, ServiceOptions};
-pub use spec::{FIELD_FLAGS, FlagValue, Flags, downgrade, field_key};
+pub use spec::{FIELD_FLAGS, FlagValue, Flags, field_key};
 pub use values::{
     Dependency, Items, JobInput, Mount, RankVariables, Warning, format_mount, format_price, is_boolean_word, item_line,
     parse_price,

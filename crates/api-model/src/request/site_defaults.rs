@@ -1,7 +1,7 @@
 //! The job options that a site can set defaults for, and how each is merged into a submission.
 //!
 //! A default fills a field that is empty or has its built-in default, unless the submission lists the key in
-//! `explicit_options`. So it also reaches the jobs of older clients, which list none.
+//! `explicit_options`. So it also reaches the jobs of programs that list none.
 
 use std::collections::HashMap;
 
@@ -91,7 +91,7 @@ pub fn explicit_options(is_set: &dyn Fn(&str) -> bool) -> Vec<String> {
 /// The keys that flags such as `--mem=4G` set.
 pub fn keys_in(flags: &[String]) -> Vec<&'static Key> {
     let names = || flags.iter().filter_map(|flag| flag.strip_prefix("--")?.split('=').next());
-    // Defaults that 0.6.0 stored may have `--container-env`.
+    // Stored defaults may have `--container-env`.
     KEYS.iter().filter(|key| names().any(|name| name.trim_start_matches("container-") == key.name)).collect()
 }
 

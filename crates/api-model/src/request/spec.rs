@@ -1,4 +1,4 @@
-//! From a `JobSpec` back to the request: the flags that reproduce it, its form at lower feature levels, and the
+//! From a `JobSpec` back to the request: the flags that reproduce it, and the
 //! user's names for the fields in a refusal.
 
 use std::collections::HashMap;
@@ -220,15 +220,6 @@ fn sorted_pairs(map: HashMap<String, impl std::fmt::Display>, separator: char) -
     let mut pairs: Vec<String> = map.into_iter().map(|(name, value)| format!("{name}{separator}{value}")).collect();
     pairs.sort_unstable();
     pairs
-}
-
-/// Leaves out `B:` below feature level 4, where it was always accepted and ignored.
-pub fn downgrade(spec: &mut v1::JobSpec, level: u32) {
-    if let Some(body) = &mut spec.body
-        && level < 4
-    {
-        body.batch_signal = false;
-    }
 }
 
 /// The flag for each field that the cluster may name in a refusal.

@@ -48,18 +48,9 @@ fn every_field_in_error_messages_maps_to_an_existing_flag() {
 fn sweep_items_are_kept_verbatim_and_create_an_array() {
     let text = "{\"items\": [123456789012345678901234567890, {\"lr\":\n1e-4}]}";
     let spec = serde_json::from_str::<JobRequest>(text).expect("a valid request").into_spec();
-    assert_eq!(spec.level_requirements().iter().map(|field| field.key).collect::<Vec<_>>(), ["items"]);
     assert_eq!(spec.array.expect("an array").ranges, [proto::v1::IndexRange { first: 0, last: 1 }]);
     let attached = spec.body.and_then(|body| body.attached).expect("items");
     assert_eq!(attached.items, "123456789012345678901234567890\n{\"lr\": 1e-4}");
-}
-
-#[test]
-fn downgrading_a_spec_to_feature_level_3_drops_the_batch_signal() {
-    let request = json!({ "warning": { "signal": 10, "before_ms": 1, "batch": true } });
-    let mut spec = serde_json::from_str::<JobRequest>(&request.to_string()).unwrap().into_spec();
-    super::downgrade(&mut spec, 3);
-    assert!(!spec.body.unwrap().batch_signal);
 }
 
 #[test]

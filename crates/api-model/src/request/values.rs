@@ -97,7 +97,7 @@ pub struct Warning {
     pub signal: u32,
     #[schemars(range(min = 1))]
     pub before_ms: u64,
-    /// Signal only the first process of rank 0; ignored below feature level 4
+    /// Signal only the first process of rank 0
     #[serde(default)]
     pub batch: bool,
 }

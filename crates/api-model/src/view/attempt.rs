@@ -179,20 +179,13 @@ pub fn persisted_copy(job: &v1::Job, rank: u32, allows_stale: bool) -> Result<Op
     let index = rank / ranks_per_node.max(1);
     let mut copies = job.persisted_copies.iter().chain(&job.stale_copies);
     match copies.find(|copy| copy.shard.is_some_and(|shard| shard.index == index)) {
-        Some(copy) if is_stale_copy(job, copy) && !allows_stale => Err(format!(
+        Some(copy) if job.stale_copies.contains(copy) && !allows_stale => Err(format!(
             "the final files of job {} are on a node that is unreachable or removed, and the only other copy is from \
              before the job's end",
             job.id
         )),
         copy => Ok(copy),
     }
-}
-
-/// Whether the job has ended, and the copy is from before its end.
-pub fn is_stale_copy(job: &v1::Job, copy: &v1::PersistedCopy) -> bool {
-    // A replica of 0.5.0 lists stale copies with the others.
-    let is_mid_run = copy.shard.is_some_and(|shard| shard.sequence != vocabulary::checkpoint::SEQUENCE_AFTER_EXIT);
-    job.stale_copies.contains(copy) || is_mid_run && job.ended_unix_ms != 0
 }
 
 impl CheckpointSnapshot {

@@ -32,10 +32,6 @@ impl AuditRecord {
         self.time.parse::<jiff::Timestamp>().map_or(0, |time| time.as_millisecond())
     }
 
-    pub fn is_about_node(&self, name: &str) -> bool {
-        self.subject.strip_prefix("node ") == Some(name) || self.nodes.contains_key(name)
-    }
-
     /// The jobs that the change hit on this node, or else on all its nodes.
     pub fn jobs(&self, node: Option<&str>) -> Vec<u64> {
         let nodes = self.nodes.iter().filter(|(name, _)| node.is_none_or(|node| node == *name));

@@ -69,8 +69,8 @@ impl ReplicaStatus {
             disk_full: status.disk_full,
             digest: non_empty(&status.digest),
             digest_index: status.digest_index,
-            level: status.level.max(1),
-            known_level: status.known_level.max(1),
+            level: status.level,
+            known_level: status.known_level,
             audit_number: status.audit_number,
             audit_hash: non_empty(&status.audit_hash),
         }

@@ -427,7 +427,7 @@ impl Job {
             details_for: non_empty(&job.details_for),
             started: ran.map(|ran| Timestamp::new(ran.started_unix_ms)),
             run_ms: ran.map(|ran| ran.run_ms),
-            gpu_ms: gpu_ms(job, ran).filter(|_| job.array.is_none()),
+            gpu_ms: if job.array.is_some() { None } else { gpu_ms(job) },
             anywhere: is_federated && clusters.is_empty() && region.is_empty(),
             clusters,
             region: non_empty(&region),
@@ -507,7 +507,7 @@ mod tests {
         assert_eq!(Ran::of_ended(&job), ran);
         // The job was cancelled while it waited for another attempt.
         job.result = Some(v1::Result { unix_ms: 120_000, ..Default::default() });
-        assert_eq!(Ran::of_ended(&job), None, "an earlier release does not tell the end by the cluster's clock");
+        assert_eq!(Ran::of_ended(&job), None, "its end by the cluster's clock is unknown");
         (job.ended_unix_ms, job.ended_clock_ms) = (120_000, 29_000);
         assert_eq!(Ran::of_ended(&job), ran);
     }
@@ -523,14 +523,14 @@ mod tests {
         let ran = Some(Ran { started_unix_ms: 0, run_ms: 500 });
         assert_eq!(to_json(Job::with_run_time(&job, ran))["gpu_ms"], 48_000, "the last attempt has ended");
         job.token = 7;
+        job.held_gpu_ms = Some(4_000);
         assert_eq!(to_json(Job::with_run_time(&job, ran))["gpu_ms"], 52_000);
         if let Some(shape) = job.spec.as_mut().and_then(|spec| spec.shape.as_mut()) {
             shape.most_gpus_per_rank = 8;
         }
-        job.parts = vec![v1::PlacedPart { gpu_slots: vec![0, 1], ..Default::default() }];
-        assert_eq!(gpu_ms(&job, ran), None, "earlier attempts may have had more GPUs or fewer");
+        assert_eq!(gpu_ms(&job), None, "earlier attempts may have had more GPUs or fewer");
         job.attempts.clear();
-        assert_eq!(gpu_ms(&job, ran), Some(1_000));
+        assert_eq!(gpu_ms(&job), Some(4_000));
         let array = v1::Job { array: Some(v1::ArrayProgress::default()), ..Default::default() };
         assert_eq!(to_json(Job::with_run_time(&array, None))["gpu_ms"], serde_json::Value::Null);
     }

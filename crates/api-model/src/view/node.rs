@@ -47,9 +47,9 @@ pub struct Node {
     pub needs: Vec<NodeNeed>,
     /// Jobs that have left results on a node that is not READY. `ares fetch` cannot read them once it is removed.
     pub jobs_with_results: u32,
-    /// The jobs that hold resources here; null if the replica is too old to list them.
-    pub jobs: Option<Vec<NodeJob>>,
-    /// Null if the node is silent, its agent is too old, or a follower answered a stale read.
+    /// The jobs that hold resources here.
+    pub jobs: Vec<NodeJob>,
+    /// Null if the node is silent, or a follower answered a stale read.
     pub measured: Option<HostLoad>,
 }
 
@@ -77,11 +77,6 @@ impl HostLoad {
         let v1::HostLoad { load_centi, mem_total_mib, mem_available_mib } = load;
         Self { load: f64::from(load_centi) / 100.0, mem_total_mib, mem_available_mib }
     }
-}
-
-/// A node's jobs; `None` if the replica is too old to list them.
-pub fn node_jobs(node: &v1::Node) -> Option<&[v1::NodeJob]> {
-    (node.leases == 0 || !node.jobs.is_empty()).then_some(&node.jobs)
 }
 
 /// The users of a node's jobs, by name, with the thousandths of GPUs that each holds there.
@@ -220,7 +215,7 @@ impl Node {
                 .map(|need| NodeNeed { kind: need.kind.clone(), job: non_zero(need.job_id) })
                 .collect(),
             jobs_with_results: node.jobs_with_results,
-            jobs: node_jobs(node).map(|jobs| jobs.iter().map(NodeJob::new).collect()),
+            jobs: node.jobs.iter().map(NodeJob::new).collect(),
             measured: node.host_load.map(HostLoad::new),
         }
     }

@@ -122,17 +122,12 @@ impl IdleReport {
             held_gpus: report.held_gpus,
             idle_gpus: report.idle_gpus,
             unmeasured_gpus: report.unmeasured_gpus,
-            held_gpus_milli: milli(report.held_gpus_milli, report.held_gpus),
-            idle_gpus_milli: milli(report.idle_gpus_milli, report.idle_gpus),
-            unmeasured_gpus_milli: milli(report.unmeasured_gpus_milli, report.unmeasured_gpus),
+            held_gpus_milli: report.held_gpus_milli,
+            idle_gpus_milli: report.idle_gpus_milli,
+            unmeasured_gpus_milli: report.unmeasured_gpus_milli,
             partial: report.partial,
         }
     }
-}
-
-/// Replicas up to release 0.4.0 count only whole GPUs.
-fn milli(milli: u64, whole: u64) -> u64 {
-    if milli == 0 { whole.saturating_mul(proto::gpu_share::MILLI_PER_GPU.into()) } else { milli }
 }
 
 /// A running job with idle GPUs.
@@ -164,8 +159,8 @@ impl IdleJob {
             gpu_type: job.gpu_type.clone(),
             gpus: job.gpus,
             idle_gpus: job.idle_gpus,
-            gpus_milli: milli(job.gpus_milli, job.gpus.into()),
-            idle_gpus_milli: milli(job.idle_gpus_milli, job.idle_gpus.into()),
+            gpus_milli: job.gpus_milli,
+            idle_gpus_milli: job.idle_gpus_milli,
             idle_ms: job.idle_ms,
             nodes: job.nodes.clone(),
             exempt: job.exempt,

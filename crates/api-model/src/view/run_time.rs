@@ -43,6 +43,15 @@ fn gpus_of_each(job: &v1::Job) -> Option<u32> {
     is_fixed.then(|| shape.nodes.max(1) * shape.ranks_per_node * shape.gpus_per_rank)
 }
 
+/// The same in thousandths; `None` also for a share that is given as memory.
+fn requested_milli(job: &v1::Job) -> Option<u32> {
+    match job.spec.as_ref().and_then(|spec| spec.shape.as_ref()) {
+        Some(shape) if shape.gpu_share_milli > 0 => Some(shape.gpu_share_milli),
+        Some(shape) if shape.is_gpu_share() => None,
+        _ => gpus_of_each(job).map(|gpus| gpus.saturating_mul(MILLI_PER_GPU)),
+    }
+}
+
 /// The GPU thousandths of the live attempt or, once the job has ended, of its last one.
 pub fn granted_milli(job: &v1::Job) -> Option<u32> {
     let of_part = |part: &v1::PlacedPart| match part.gpu_share_milli {
@@ -73,25 +82,17 @@ pub fn share_of(job: &v1::Job) -> Option<String> {
     })
 }
 
-/// GPU time of all attempts, as the cluster charged it. Below feature level 4, it is estimated from their run time; that
-/// gives `None` if the size of a grant is unknown.
-pub fn gpu_ms(job: &v1::Job, ran: Option<Ran>) -> Option<i64> {
-    let estimate = |ms: i64, milli: Option<u32>| match ms {
-        0 => Some(0),
-        _ => Some(ms.saturating_mul(milli?.into()) / i64::from(MILLI_PER_GPU)),
-    };
-    let requested = match job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).filter(|shape| shape.is_gpu_share()) {
-        Some(shape) => Some(shape.gpu_share_milli).filter(|milli| *milli > 0),
-        None => gpus_of_each(job).map(|gpus| gpus.saturating_mul(MILLI_PER_GPU)),
-    };
-    let charged = match (job.held_gpu_ms, ran) {
-        (Some(ms), _) => ms.try_into().unwrap_or(i64::MAX),
-        (None, Some(ran)) if job.token != 0 => estimate(ran.run_ms, requested.or_else(|| granted_milli(job)))?,
-        (None, None) if job.started_clock_ms > 0 => return None,
-        (None, _) => 0,
-    };
+/// GPU time of all attempts, as the cluster charged it. Stored attempts that lack their grant are estimated from their run
+/// time; that gives `None` if the request does not tell the size of a grant.
+pub fn gpu_ms(job: &v1::Job) -> Option<i64> {
+    let charged = i64::try_from(job.held_gpu_ms()).unwrap_or(i64::MAX);
     let unrecorded = job.attempts.iter().filter(|attempt| attempt.gpu_milli == 0);
-    Some(charged.saturating_add(estimate(unrecorded.map(run_ms).fold(0, i64::saturating_add), requested)?))
+    let unrecorded_ms = unrecorded.map(run_ms).fold(0, i64::saturating_add);
+    if unrecorded_ms == 0 {
+        return Some(charged);
+    }
+    let estimate = unrecorded_ms.saturating_mul(requested_milli(job)?.into()) / i64::from(MILLI_PER_GPU);
+    Some(charged.saturating_add(estimate))
 }
 
 /// Attempts are timed by the cluster's clock. This relates it to wall time.
@@ -102,14 +103,14 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// `None` if the replica does not report its time, as in release 0.1.0.
+    /// `None` if the replica does not answer.
     pub async fn ask(client: &Client) -> Option<Self> {
-        Self::of(&client.status(v1::StatusRequest {}).await.ok()?)
+        client.status(v1::StatusRequest {}).await.ok().as_ref().map(Self::of)
     }
 
     /// Reads the clock from a status response.
-    pub fn of(status: &v1::StatusReply) -> Option<Self> {
-        (status.now_unix_ms > 0).then_some(Self { cluster_ms: status.cluster_clock_ms, unix_ms: status.now_unix_ms })
+    pub fn of(status: &v1::StatusReply) -> Self {
+        Self { cluster_ms: status.cluster_clock_ms, unix_ms: status.now_unix_ms }
     }
 
     /// The clock at which an overview was made.
@@ -158,9 +159,9 @@ mod tests {
             ..Default::default()
         };
         let by_memory = job(0, 40_000, &[500]);
-        assert_eq!((gpu_ms(&by_memory, None), share_of(&by_memory).as_deref()), (Some(2_100), Some("0.5")));
-        assert_eq!(gpu_ms(&job(500, 0, &[0, 500]), None), Some(4_100));
-        assert_eq!(gpu_ms(&job(0, 40_000, &[0, 500]), None), None);
+        assert_eq!((gpu_ms(&by_memory), share_of(&by_memory).as_deref()), (Some(2_100), Some("0.5")));
+        assert_eq!(gpu_ms(&job(500, 0, &[0, 500])), Some(4_100));
+        assert_eq!(gpu_ms(&job(0, 40_000, &[0, 500])), None);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use api_model::view::{is_stale_copy, persisted_copy};
+use api_model::view::persisted_copy;
 use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{Client, v1};
 use tonic::{Code, Status, Streaming};
@@ -42,7 +42,7 @@ pub async fn source_of_files(
     };
     let (node, address, shard) = (copy.node.clone(), copy.address.clone(), copy.shard);
     let mut remark = remark_on_copy(&node, copy.attempt, copy.saved_unix_ms);
-    if is_stale_copy(job, copy) {
+    if job.stale_copies.contains(copy) {
         remark.push_str(" It lacks what the job wrote afterwards.");
     }
     let token = shard.unwrap_or_default().token;
@@ -129,10 +129,6 @@ pub async fn open(
 /// Why the agent hands out no files.
 pub fn refused(source: &Source, status: Status) -> Failure {
     match status.code() {
-        Code::Unimplemented => {
-            Failure::new(UNAVAILABLE, format!("the agent of node {} is too old to serve files", source.node))
-                .advise("upgrade and restart the agent on that node; its jobs keep running")
-        }
         Code::NotFound => Failure::new(NOT_FOUND, format!("node {}: {}", source.node, status.message())),
         Code::InvalidArgument | Code::Internal => {
             Failure::new(FAILURE, format!("node {}: {}", source.node, status.message()))

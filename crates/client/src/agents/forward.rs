@@ -14,7 +14,7 @@ use proto::{Client, tunnel};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Streaming};
+use tonic::Streaming;
 use trust::{AllowedAccounts, socket_owner};
 
 use super::source::{Source, in_time};
@@ -353,13 +353,9 @@ impl Forwarder<'_> {
         };
         let (outgoing, chunks) = mpsc::channel(tunnel::MAX_BUFFERED_CHUNKS);
         let _ = outgoing.try_send(ForwardChunk { target: Some(target), ..Default::default() });
-        let response = in_time(client, agent.forward(ReceiverStream::new(chunks))).await.map_err(|status| {
-            let cause = match status.code() {
-                Code::Unimplemented => "its agent needs an upgrade to forward ports",
-                _ => status.message(),
-            };
-            Failure::new(FAILURE, format!("node {}: {cause}", source.node))
-        })?;
+        let response = in_time(client, agent.forward(ReceiverStream::new(chunks)))
+            .await
+            .map_err(|status| Failure::new(FAILURE, format!("node {}: {}", source.node, status.message())))?;
         Ok((outgoing, response.into_inner()))
     }
 }

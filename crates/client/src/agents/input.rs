@@ -128,8 +128,8 @@ struct InputTarget {
     permit: Option<v1::Permit>,
 }
 
-/// Passes stdin to each attempt of the job in turn, while `following` waits for the job's end. Under an agent up to
-/// 0.3.0 a job can succeed on truncated input, but the command then fails.
+/// Passes stdin to each attempt of the job in turn, while `following` waits for the job's end. The command fails if
+/// the input was truncated, even if the job succeeds.
 pub async fn pass_on(client: &Client, job_id: u64, following: impl Future<Output = Outcome>) -> Outcome {
     let Ok(stdin) = io::stdin().as_fd().try_clone_to_owned() else { return following.await };
     let input = Input::new(stdin);
@@ -207,8 +207,6 @@ struct Transfer {
     client_id: String,
     /// In bytes; `None` until the job asks for input.
     sent: Option<usize>,
-    /// The node keeps the input open while this client is disconnected.
-    is_resumable: bool,
 }
 
 async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<Input>) {
@@ -223,14 +221,14 @@ async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<I
     }
     input.is_cut.store(false, Ordering::Release);
     let mut place = place.clone();
-    let mut transfer = Transfer { client_id: uuid::Uuid::now_v7().to_string(), sent: None, is_resumable: false };
+    let mut transfer = Transfer { client_id: uuid::Uuid::now_v7().to_string(), sent: None };
     loop {
         let Err(status) = attempt(client, &place, &mut input, &mut transfer).await else { return };
         // The attempt may not have started yet, and a permit expires.
         let is_transient = is_cut(&status)
             || status.code() == Code::NotFound
             || status.code() == Code::PermissionDenied && place.permit.is_some();
-        if let Some(sent) = transfer.sent.filter(|_| !(is_transient && transfer.is_resumable)) {
+        if !is_transient && let Some(sent) = transfer.sent {
             eprintln!("The input of job {job_id} was truncated after {sent} bytes: {}.", status.message());
             input.is_cut.store(true, Ordering::Release);
             // No further attempt could get the whole input either.
@@ -241,34 +239,24 @@ async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<I
             }
             return;
         }
-        match status.code() {
-            _ if is_transient => {
-                tokio::time::sleep(RECONNECT_DELAY).await;
-                let Ok(Ok(job)) = tokio::time::timeout(LOOKUP_TIMEOUT, readable(client, job_id)).await else {
-                    continue;
-                };
-                if job.token == place.token {
-                    // A restarted agent may listen on another port.
-                    let part = job.parts.into_iter().find(|part| part.first_rank == 0);
-                    place.address = part.map_or(place.address, |part| part.address);
-                    place.permit = job.permit;
-                } else if job.attempts.iter().any(|ended| ended.token == place.token) {
-                    return input.take(transfer.sent.unwrap_or(0));
-                }
+        if !is_transient {
+            // An attempt that ended before it read anything needs no input; this task then ends with the job.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            while !is_waiting() {
+                tokio::time::sleep(Duration::from_millis(200)).await;
             }
-            code => {
-                // An attempt that ended before it read anything needs no input; this task then ends with the job.
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                while !is_waiting() {
-                    tokio::time::sleep(Duration::from_millis(200)).await;
-                }
-                let why = match code {
-                    Code::Unimplemented => "its agent is too old to forward input",
-                    _ => status.message(),
-                };
-                eprintln!("Job {job_id} gets no input on {}: {why}.", place.node);
-                return;
-            }
+            eprintln!("Job {job_id} gets no input on {}: {}.", place.node, status.message());
+            return;
+        }
+        tokio::time::sleep(RECONNECT_DELAY).await;
+        let Ok(Ok(job)) = tokio::time::timeout(LOOKUP_TIMEOUT, readable(client, job_id)).await else { continue };
+        if job.token == place.token {
+            // A restarted agent may listen on another port.
+            let part = job.parts.into_iter().find(|part| part.first_rank == 0);
+            place.address = part.map_or(place.address, |part| part.address);
+            place.permit = job.permit;
+        } else if job.attempts.iter().any(|ended| ended.token == place.token) {
+            return input.take(transfer.sent.unwrap_or(0));
         }
     }
 }
@@ -278,7 +266,7 @@ async fn attempt(
     client: &Client,
     place: &InputTarget,
     input: &mut Input,
-    Transfer { client_id, sent, is_resumable }: &mut Transfer,
+    Transfer { client_id, sent }: &mut Transfer,
 ) -> Result<(), tonic::Status> {
     let transport =
         client.transport_to_agent(&place.address).map_err(|error| tonic::Status::unavailable(error.to_string()))?;
@@ -294,8 +282,9 @@ async fn attempt(
     };
     pieces.send(first).await.map_err(gone)?;
     let mut wanted = AgentLogsClient::new(transport).send_input(ReceiverStream::new(stream)).await?.into_inner();
-    let (mut pieces, mut wants_input) = (Some(pieces), false);
-    let end = loop {
+    let mut pieces = Some(pieces);
+    let mut wants_input = false;
+    loop {
         // The agent may go while the job waits for input that is slow to come.
         let data = tokio::select! {
             biased;
@@ -305,7 +294,6 @@ async fn attempt(
                     return Ok(());
                 }
                 Some(Ok(v1::InputWanted { resume_at: Some(offset), .. })) => {
-                    *is_resumable = true;
                     *sent = sent.map(|sent| sent.min(usize::try_from(offset).unwrap_or(usize::MAX)));
                     continue;
                 }
@@ -327,20 +315,15 @@ async fn attempt(
             },
         };
         let is_last = data.is_empty();
-        (*sent, wants_input) = (sent.map(|sent| sent + data.len()), false);
+        *sent = sent.map(|sent| sent + data.len());
+        wants_input = false;
         if let Some(to) = &pieces {
             // On failure, the call's status has the reason.
             let _ = to.send(v1::InputPiece { data: data.into(), ..Default::default() }).await;
         }
         // The agent ends the call once it has received everything.
         pieces.take_if(|_| is_last);
-    };
-    if *is_resumable {
-        return end;
     }
-    // Without the agent's acknowledgement, everything sent counts as read.
-    input.take(sent.unwrap_or(0));
-    if pieces.is_some() { end } else { Ok(()) }
 }
 
 #[cfg(test)]

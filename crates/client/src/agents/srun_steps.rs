@@ -15,7 +15,6 @@ use tonic::Code;
 use super::output_location::own_permit;
 use super::source::{OutputSelector, ranks, source};
 use super::steps::permit_for;
-use crate::connect::feature_level::level;
 use crate::connect::follow::Follower;
 use crate::output::humanize::{signal_name, span};
 
@@ -209,14 +208,12 @@ impl SrunSteps {
 }
 
 async fn listing_permit(follower: &Follower, job: &v1::Job) -> Option<v1::Permit> {
-    /// Older replicas would audit the request as one to run commands.
-    const LIST_LEVEL: u32 = 6;
     let client = &follower.client;
     if !client.is_encrypted() || !job.details_for.is_empty() || job.is_shared {
         return None;
     }
     match own_permit(client, job).await {
-        None if level(client).await.ok()? >= LIST_LEVEL => permit_for(follower, job.id, Purpose::List).await.ok()?,
+        None => permit_for(follower, job.id, Purpose::List).await.ok()?,
         own => own,
     }
 }
@@ -234,7 +231,7 @@ async fn node_records(
     match AgentLogsClient::new(transport).measure(request).await {
         Ok(reply) => Ok(reply.into_inner().steps),
         Err(status) => Err(match status.code() {
-            Code::NotFound | Code::PermissionDenied | Code::Unimplemented => Missing::Unavailable,
+            Code::NotFound | Code::PermissionDenied => Missing::Unavailable,
             _ => Missing::Silent,
         }),
     }

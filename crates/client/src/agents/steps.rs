@@ -391,15 +391,11 @@ impl StepSession<'_> {
 
     fn refused(&self, status: &Status) -> Failure {
         let node = &self.source.node;
-        match status.code() {
-            Code::Unimplemented => {
-                Failure::new(UNAVAILABLE, format!("the agent of node {node} is too old to run commands inside jobs"))
-                    .advise("upgrade and restart the agent on that node; its jobs keep running")
-            }
-            _ if is_cut(status) => Failure::new(UNAVAILABLE, format!("node {node}: {}", status.message()))
-                .advise(format!("check the node with ares nodes {node}")),
-            _ => proto::Error::from(proto::Failure::from(status.clone())).into(),
+        if is_cut(status) {
+            return Failure::new(UNAVAILABLE, format!("node {node}: {}", status.message()))
+                .advise(format!("check the node with ares nodes {node}"));
         }
+        proto::Error::from(proto::Failure::from(status.clone())).into()
     }
 
     /// Runs until the session ends or disconnects. `None`: suspend this process, then reconnect.

@@ -61,7 +61,6 @@ pub async fn measure(client: &Client, job: &v1::Job, timeout: Duration) -> Vec<N
 fn why_not(code: Code) -> &'static str {
     match code {
         Code::PermissionDenied => "it is visible to the job's owner only",
-        Code::Unimplemented => "its agent is too old",
         Code::NotFound => "the job has not started there",
         _ => SILENT,
     }

@@ -55,9 +55,6 @@ pub async fn cancel(client: &Client, job_id: u64, user: String) -> Result<(), Fa
     }
 }
 
-/// The feature level that [`kill`] needs.
-pub const KILL_LEVEL: u32 = 4;
-
 /// Cancels a job, or the array tasks in `ranges`, without a grace period. Prints a warning if some processes keep theirs.
 pub async fn kill(
     client: &Client,
@@ -101,17 +98,16 @@ pub async fn ahead_ms(client: &Client, text: &str) -> Result<i64, Error> {
         return Ok(0);
     }
     let theirs = client.status(v1::StatusRequest {}).await?.now_unix_ms;
-    // Earlier releases don't send their time.
-    Ok(if theirs == 0 { 0 } else { theirs - Timestamp::now().as_millisecond() })
+    Ok(theirs - Timestamp::now().as_millisecond())
 }
 
-/// Asks for the machines that have or had these names. A replica of the first release answers with all.
+/// Asks for the machines that have or had these names.
 pub fn named<'a>(names: impl IntoIterator<Item = &'a String>) -> v1::ListNodesRequest {
     let names: BTreeSet<&String> = names.into_iter().collect();
     v1::ListNodesRequest { names: names.into_iter().cloned().collect(), ..Default::default() }
 }
 
-/// The machines that these jobs are on, and perhaps others. None if they can't be listed: the rest of an output is still useful.
+/// The machines that these jobs are on. None if they can't be listed: the rest of an output is still useful.
 pub async fn machines_of(client: &Client, jobs: &[v1::Job]) -> Vec<v1::Node> {
     let request = named(jobs.iter().flat_map(|job| &job.parts).map(|part| &part.node));
     if request.names.is_empty() { Vec::new() } else { client.list_nodes(request).await.unwrap_or_default().nodes }

@@ -204,7 +204,7 @@ fn without_brackets(text: &str) -> Option<(&str, &str)> {
     text.rsplit_once(':').filter(|(host, port)| host.parse::<Ipv6Addr>().is_ok() && port.parse::<u16>().is_ok())
 }
 
-/// Checks an address to listen on. There an IPv6 address may lack its brackets, as in the first release.
+/// Checks an address to listen on. There an IPv6 address may lack its brackets.
 pub fn to_listen(text: &str) -> Result<(), Failure> {
     if without_brackets(text).is_some() { Ok(()) } else { address(text).map(drop) }
 }

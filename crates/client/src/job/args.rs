@@ -22,9 +22,6 @@ use crate::values::{
     duration_ms, lease_ms, node_names, optional_ms, rate_mbps, size_mib, stall_timeout_ms, unix_ms, with_unit_ms,
 };
 
-/// The lease that release 0.1.0 sent if the user named none.
-const LEGACY_LEASE_TTL_MS: u64 = 300_000;
-
 /// What to run, and on what.
 #[derive(Clone, Debug, clap::Args)]
 pub struct JobArgs {
@@ -162,21 +159,6 @@ impl JobArgs {
                 .advise("to simulate a node, use `ares agent --gpus` or `ares dev --gpus`"));
         }
         Ok(())
-    }
-
-    /// The spec as release 0.1.0 sent it: jobs got no part of the user's environment or directory by default.
-    pub fn legacy_spec(&self, retries: u32) -> Result<v1::JobSpec, Failure> {
-        let mut legacy = self.clone();
-        legacy.request.export.get_or_insert_with(|| "none".to_owned());
-        let mut spec = legacy.spec(retries, Some(Start::Fresh))?;
-        if self.request.lease_ttl.text().is_empty() {
-            spec.lease_ttl_ms = LEGACY_LEASE_TTL_MS;
-        }
-        // It left the names of jobs to the cluster, too.
-        spec.name.clone_from(&self.request.name);
-        spec.body.get_or_insert_default().attached = None;
-        // Release 0.1.0 left this to the cluster, whose default is shorter.
-        Ok(v1::JobSpec { kill_grace_ms: optional_ms("--kill-grace", self.request.kill_grace.text())?, ..spec })
     }
 
     /// Adjusts times relative to now to the cluster's clock, in case this machine's is wrong, and asks it for the ids of

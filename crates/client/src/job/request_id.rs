@@ -1,6 +1,6 @@
 //! `--request-id`: the user's name for a submission, so that repeating it takes effect once.
 
-use proto::named::{NAME_BYTES, digest, id_of};
+use proto::named::{NAME_BYTES, id_of};
 use proto::{Client, Error, v1};
 use uuid::Uuid;
 
@@ -25,38 +25,13 @@ pub fn parse(text: &str) -> Result<RequestId, Failure> {
 }
 
 impl RequestId {
-    /// The id under which the cluster knows the submission, and whether release 0.1.0 derived it: a text that was
-    /// submitted before an upgrade keeps its former id, if that belongs to a job of this user.
-    pub async fn resolve(self, client: &Client, local_user: &str) -> Result<(Uuid, bool), Failure> {
-        let text = match self {
-            RequestId::Uuid(id) => return Ok((id, false)),
-            RequestId::Text(text) => text,
-        };
-        let user = shown_user(client).await?;
-        let own = id_of(&user, &text);
-        // 0.1.0 used the text alone, and releases up to 0.3.0 the local user's name.
-        for (former, is_first_release) in [(digest(&text), true), (id_of(local_user, &text), false)] {
-            if former != own && belongs_to(client, former, &user).await? {
-                return Ok((former, is_first_release));
-            }
+    /// The id under which the cluster knows the submission.
+    pub async fn resolve(self, client: &Client) -> Result<Uuid, Failure> {
+        match self {
+            RequestId::Uuid(id) => Ok(id),
+            RequestId::Text(text) => Ok(id_of(&shown_user(client).await?, &text)),
         }
-        Ok((own, false))
     }
-}
-
-/// Whether the id belongs to a job of this user that is in the queue or ended recently.
-async fn belongs_to(client: &Client, id: Uuid, user: &str) -> Result<bool, Failure> {
-    // Job 0 does not exist, so this call changes nothing; a known id is refused with another reason.
-    let request_id = id.as_bytes().to_vec().into();
-    match client
-        .cancel_job(v1::CancelJobRequest { request_id, job_id: 0, user: user.to_owned(), ..Default::default() })
-        .await
-    {
-        Err(error) if error.reason() == proto::reason::REQUEST_MISMATCH.name => {}
-        Err(error @ (Error::Unreachable(_) | Error::Unknown(_))) => return Err(error.into()),
-        _ => return Ok(false),
-    }
-    Ok(find(client, id).await?.is_some_and(|job| job.user == user))
 }
 
 /// The job that was submitted with this id, if it is in the queue or ended recently.

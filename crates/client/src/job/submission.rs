@@ -1,44 +1,18 @@
-//! Adapts a job spec to the cluster's feature level, and explains refusals.
+//! Adds this process's context to a job spec, and explains refusals.
 
-use api_model::request::{FIELD_FLAGS, NeedsLevel, downgrade};
+use api_model::request::FIELD_FLAGS;
 use proto::error::DetailedError;
-use proto::{Client, trace, umask, v1};
+use proto::{trace, umask, v1};
 
-use crate::connect::feature_level::{check_level, gated_options, level};
 use crate::connect::refusal::{describe, hint};
 use crate::exit::{Failure, USAGE};
 
-/// Replicas of an earlier release silently drop fields that they don't know. So a job with such fields first asks for
-/// the cluster's feature level: below theirs, an option that the user gave is refused, and a field that ares added is
-/// left out. One of those is the span in which ares runs. The umask is added at every level.
-pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
-    let body = spec.body.get_or_insert_default();
-    umask::export(&mut body.env);
-    let [parent, state] = [trace::PARENT, trace::STATE].map(|name| std::env::var(name).ok());
-    let traced = trace::variables(parent.as_deref(), state.as_deref());
-    let is_plain = body.cwd_inode == 0 && !body.input && body.attached.is_none() && traced.is_empty();
-    if is_plain && spec.level_requirements().is_empty() {
-        return Ok(());
-    }
-    let level = level(client).await?;
-    downgrade(spec, level);
-    check_level(level, &gated_options(&*spec))?;
-    if level < 2 {
-        let body = spec.body.get_or_insert_default();
-        if body.cwd_inode != 0 {
-            // Without the inode a node can't tell whether it has the same directory.
-            (body.cwd, body.cwd_inode) = (String::new(), 0);
-        }
-        body.input = false;
-        if body.attached.take().is_some() {
-            // What is left of it comes with a name that ares chose.
-            spec.name.clear();
-        }
-    } else {
-        // Below level 2, a retry from another trace span would count as a different request.
-        trace::pass_on(traced, spec);
-    }
-    Ok(())
+/// The job inherits this process's umask, and continues the trace in which it runs.
+pub fn add_umask_and_trace(spec: &mut v1::JobSpec) {
+    umask::export(&mut spec.body.get_or_insert_default().env);
+    let parent = std::env::var(trace::PARENT).ok();
+    let state = std::env::var(trace::STATE).ok();
+    trace::pass_on(trace::variables(parent.as_deref(), state.as_deref()), spec);
 }
 
 /// The message with options in place of the wire's names, such as `shape.nodes`. A plain name may be a word of the text.

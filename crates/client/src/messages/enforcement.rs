@@ -13,7 +13,7 @@ pub async fn describe_limits(client: &Client, job: &v1::Job) -> Vec<String> {
     nodes.iter().filter(is_its).filter_map(means).collect()
 }
 
-/// `n1: memory limited by cgroup v2, cores not limited`; `None` if the agent is too old to report it.
+/// `n1: memory limited by cgroup v2, cores not limited`; `None` if the agent has not reported it.
 fn means(node: &v1::Node) -> Option<String> {
     let means = |resource: &&str| Some(format!("{resource} {}", describe_mechanism(node.enforced.get(*resource)?)));
     let all: Vec<String> = RESOURCES.iter().filter_map(means).collect();
@@ -41,6 +41,6 @@ mod tests {
             [("devices", "open"), ("memory", "watched")].map(|(what, by)| (what.to_owned(), by.to_owned()));
         let node = v1::Node { name: "n1".into(), enforced: mechanisms.into(), ..Default::default() };
         assert_eq!(means(&node).as_deref(), Some("n1: memory limited by polling, devices not limited"));
-        assert_eq!(means(&v1::Node::default()), None, "an agent of an earlier release");
+        assert_eq!(means(&v1::Node::default()), None);
     }
 }

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::{Client, reason, v1};
 use vocabulary::JobState;
 
-use super::filter::JobQuery;
 use super::job_states::ended;
 use super::pagination::each_page;
 use super::syntax::JobSelector;
@@ -79,10 +78,10 @@ pub(super) async fn find(
 
 /// Once all its tasks have started, an array is listed only through those that still run.
 async fn unfinished_arrays(client: &Client, filter: v1::JobFilter) -> Result<BTreeSet<u64>, Failure> {
-    let request = v1::ListJobsRequest { brief: true, filter: Some(filter.clone()), ..Default::default() };
+    let request = v1::ListJobsRequest { brief: true, filter: Some(filter), ..Default::default() };
     let mut arrays = BTreeSet::new();
     each_page(client, request, |page| {
-        let tasks = page.iter().filter(|job| job.array_job_id != 0 && super::filter::has(&filter, job));
+        let tasks = page.iter().filter(|job| job.array_job_id != 0);
         arrays.extend(tasks.map(|task| task.array_job_id));
         true
     })
@@ -117,11 +116,6 @@ async fn each_job(
     filter: v1::JobFilter,
     mut take: impl FnMut(v1::Job) -> bool,
 ) -> Result<(), Failure> {
-    let request = v1::ListJobsRequest { ended: true, brief: true, filter: Some(filter.clone()), ..Default::default() };
-    let query = JobQuery::from(filter);
-    let take_page = |page: Vec<v1::Job>| {
-        let is_last = query.ends_with(page.last());
-        page.into_iter().filter(|job| query.has(job)).all(&mut take) && !is_last
-    };
-    Ok(each_page(client, request, take_page).await?)
+    let request = v1::ListJobsRequest { ended: true, brief: true, filter: Some(filter), ..Default::default() };
+    Ok(each_page(client, request, |page| page.into_iter().all(&mut take)).await?)
 }

@@ -2,7 +2,6 @@
 
 use std::str::FromStr;
 
-use proto::filter::Facts;
 use proto::{Client, v1};
 use vocabulary::JobState;
 
@@ -87,7 +86,7 @@ impl FromStr for State {
     }
 }
 
-/// A job filter, applied by the client too for clusters without filter support.
+/// A filter for the cluster, and the selectors that it cannot express in full.
 #[derive(Clone, Debug, Default)]
 pub struct JobQuery {
     pub filter: v1::JobFilter,
@@ -110,12 +109,6 @@ impl Selection {
         filter.users.extend(self.me.then_some(me));
         filter.ids = words.iter().map(JobSelector::ids).collect();
         Ok(JobQuery { filter, words })
-    }
-}
-
-impl From<v1::JobFilter> for JobQuery {
-    fn from(filter: v1::JobFilter) -> Self {
-        Self { filter, words: Vec::new() }
     }
 }
 
@@ -142,8 +135,9 @@ impl JobQuery {
         Some(format!("-n {count} filters by job name; use --limit {count} to limit the number of jobs."))
     }
 
-    pub fn has(&self, job: &v1::Job) -> bool {
-        has(&self.filter, job) && (self.words.is_empty() || self.words.iter().any(|word| word.has(job)))
+    /// Whether the selectors name a job that the cluster has listed. Its filter knows only ranges of IDs.
+    pub fn names(&self, job: &v1::Job) -> bool {
+        self.words.is_empty() || self.words.iter().any(|word| word.has(job))
     }
 
     /// Whether a running array matches only through its pending tasks.
@@ -151,40 +145,12 @@ impl JobQuery {
         let is_selected = |name: &str| self.filter.states.iter().any(|state| state == name);
         is_selected(JobState::Pending.name()) && !is_selected(&job.state) && !array::unstarted(job).is_empty()
     }
-
-    /// Whether all later jobs in the listing ended too early to match. Replicas with filter support stop by themselves.
-    pub fn ends_with(&self, last: Option<&v1::Job>) -> bool {
-        /// Ended jobs are in order by the hour in which they left the replicas' memory, soon after their end.
-        const ORDER_MS: i64 = 2 * 3_600_000;
-        last.is_some_and(|last| {
-            last.ended_unix_ms > 0 && last.ended_unix_ms < self.filter.since_unix_ms.saturating_sub(ORDER_MS)
-        })
-    }
-}
-
-/// Whether a job fits the filter, for clusters that send all.
-pub fn has(filter: &v1::JobFilter, job: &v1::Job) -> bool {
-    let (name, tenant) = job.spec.as_ref().map_or(("", ""), |spec| (spec.name.as_str(), spec.tenant.as_str()));
-    // Only an ended job matches all its attempts: `ares cancel --node` must spare a job that has moved away.
-    let counted = if job.ended_unix_ms > 0 { job.attempts.len() } else { usize::from(job.token == 0) };
-    let ran_on = job.attempts.iter().rev().take(counted).flat_map(|attempt| &attempt.nodes);
-    filter.has(&Facts {
-        id: job.id,
-        array: job.array_job_id,
-        user: &job.user,
-        tenant,
-        name,
-        state: &job.state,
-        has_rest: !array::unstarted(job).is_empty(),
-        nodes: job.parts.iter().map(|part| &part.node).chain(ran_on).map(String::as_str).collect(),
-        ended_unix_ms: job.ended_unix_ms,
-        labels: job.spec.iter().flat_map(|spec| &spec.labels).map(|(key, it)| (key.as_str(), it.as_str())).collect(),
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use proto::filter::Facts;
 
     use super::*;
 
@@ -203,10 +169,19 @@ mod tests {
 
     #[test]
     fn a_job_is_selected_only_if_it_matches_every_filter() {
-        let spec = v1::JobSpec { name: "train-7".into(), tenant: "lab".into(), ..Default::default() };
-        let parts = vec![v1::PlacedPart { node: "n1".into(), ..Default::default() }];
-        let (user, state) = ("ann".into(), "RUNNING".into());
-        let job = v1::Job { id: 17, spec: Some(spec), user, state, parts, token: 1, ..Default::default() };
+        let job = v1::Job { id: 17, ..Default::default() };
+        let facts = Facts {
+            id: 17,
+            array: 0,
+            user: "ann",
+            tenant: "lab",
+            name: "train-7",
+            state: "RUNNING",
+            has_rest: false,
+            nodes: vec!["n1"],
+            ended_unix_ms: 0,
+            labels: Default::default(),
+        };
         for (line, wanted) in [
             ("", true),
             ("-u ann,bob", true),
@@ -227,7 +202,7 @@ mod tests {
             ("18 17_3", false),
         ] {
             let chosen = chosen(line);
-            assert_eq!(chosen.has(&job), wanted, "{line}");
+            assert_eq!(chosen.filter.has(&facts) && chosen.names(&job), wanted, "{line}");
             assert_eq!((chosen.takes_all(), chosen.with_ended()), (line.is_empty(), false), "{line}");
         }
         // Of an array the tasks that run are listed apart.
@@ -235,9 +210,10 @@ mod tests {
         let spec = v1::JobSpec { array: Some(array), ..Default::default() };
         let progress = v1::ArrayProgress { tasks: 3, left: 1, next_index: 2, open: 2, ..Default::default() };
         let sweep = v1::Job { state: "RUNNING".into(), spec: Some(spec), array: Some(progress), ..Default::default() };
+        let facts = Facts { has_rest: true, ..facts };
         for (states, listed, rest) in [("pending", true, true), ("PD,R", true, false), ("failed", false, false)] {
             let chosen = chosen(&format!("-t {states}"));
-            assert_eq!((chosen.has(&sweep), chosen.takes_rest_of(&sweep)), (listed, rest), "{states}");
+            assert_eq!((chosen.filter.has(&facts), chosen.takes_rest_of(&sweep)), (listed, rest), "{states}");
         }
         assert!(chosen("--state timed-out").with_ended());
         assert!(chosen("-n 3").count_as_name().is_some_and(|hint| hint.contains("--limit 3 ")));
@@ -245,26 +221,5 @@ mod tests {
         assert!("all".parse::<State>().is_err_and(|hint| hint.starts_with("--all lists")));
         assert!("busy".parse::<State>().is_err_and(|hint| hint.contains("use pending, starting, running")));
         assert_eq!(ended().join(" "), "SUCCEEDED FAILED CANCELLED TIMED_OUT SKIPPED");
-    }
-
-    #[test]
-    fn only_an_ended_job_matches_the_nodes_of_its_earlier_attempts() {
-        let attempts = ["n1", "n2"].map(|node| v1::Attempt { nodes: vec![node.into()], ..Default::default() });
-        let pending = v1::Job { attempts: attempts.into(), ..Default::default() };
-        let running = v1::Job { token: 3, ..pending.clone() };
-        let finished = v1::Job { ended_unix_ms: 1, ..pending.clone() };
-        let matches = |job: &v1::Job| ["--node n1", "--node n2"].map(|line| chosen(line).has(job));
-        assert_eq!([&pending, &running, &finished].map(matches), [[false, true], [false, false], [true, true]]);
-    }
-
-    #[test]
-    fn since_filters_ended_jobs_and_stops_the_listing_at_older_ones() {
-        const SINCE_MS: i64 = 1_800_000_000_000;
-        let filter = v1::JobFilter { since_unix_ms: SINCE_MS, ..Default::default() };
-        let chosen = JobQuery::from(filter);
-        let ended = |ago_ms: i64| v1::Job { ended_unix_ms: SINCE_MS - ago_ms, ..Default::default() };
-        assert!(chosen.has(&ended(-1)) && !chosen.has(&ended(1)));
-        assert!(chosen.ends_with(Some(&ended(3 * 3_600_000))) && !chosen.ends_with(Some(&ended(1))));
-        assert!(!chosen.ends_with(Some(&v1::Job::default())) && !chosen.ends_with(None));
     }
 }

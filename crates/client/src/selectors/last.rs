@@ -5,14 +5,12 @@ use std::collections::BTreeMap;
 use proto::{Client, v1};
 
 use super::pagination::each_page;
-use crate::connect::feature_level::needs_level;
 use crate::connect::shown_user;
 use crate::exit::{Failure, NOT_FOUND};
 
 const PAGE_SIZE: u32 = 32;
 
 pub async fn newest(client: &Client) -> Result<u64, Failure> {
-    needs_level(client, &[(true, "using last as a job id", 2)]).await?;
     let none =
         || Failure::new(NOT_FOUND, "you have no jobs in this cluster").advise("ares queue --all lists everyone's jobs");
     find_own(client, None).await?.first().map(|job| job.id).ok_or_else(none)
@@ -22,7 +20,7 @@ pub async fn newest(client: &Client) -> Result<u64, Failure> {
 pub(super) async fn find_own(client: &Client, name: Option<&str>) -> Result<Vec<v1::Job>, Failure> {
     let (users, names) = (vec![shown_user(client).await?], name.map(str::to_owned).into_iter().collect());
     let filter = v1::JobFilter { users, names, whole: true, ..Default::default() };
-    let is_meant = |job: &v1::Job| job.service.is_empty() && super::filter::has(&filter, job);
+    let is_meant = |job: &v1::Job| job.service.is_empty();
     let request = v1::ListJobsRequest { ended: true, limit: PAGE_SIZE, brief: true, ..Default::default() };
     let in_memory = v1::ListJobsRequest { by_id: true, filter: Some(filter.clone()), ..request.clone() };
     let mut found = BTreeMap::<u64, v1::Job>::new();

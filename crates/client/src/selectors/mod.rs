@@ -23,4 +23,4 @@ pub use resolve::{Jobs, ResolvedJobs, Target, none_named, spans};
 pub use service::{JobOrService, ServiceName};
 pub use sweep::{read_sweep, reruns};
 pub use syntax::JobSelector;
-pub use tasks::{Motive, TaskAction, Tasks, UNSTARTED, instead};
+pub use tasks::{Motive, TaskAction, Tasks, advice_to_update_unstarted};

@@ -7,7 +7,6 @@ use super::last::find_own;
 use super::resolve::spans;
 use super::service::ServiceName;
 use super::syntax::JobSelector;
-use crate::connect::feature_level::needs_level;
 use crate::exit::{CONFLICT, Failure, NOT_FOUND};
 use crate::output::humanize::quoted;
 
@@ -24,7 +23,6 @@ pub(super) fn is_valid(word: &str) -> bool {
 
 /// `sweep_3` and `sweep_0-3` are tasks of `sweep`, unless a job has the whole word as its name.
 pub(super) async fn resolve(client: &Client, word: &str) -> Result<JobSelector, Failure> {
-    needs_level(client, &[(true, "using a job's name", 2)]).await?;
     if let Some(id) = find(client, word).await? {
         return Ok(JobSelector::Job(JobRef::from_id(id)));
     }

@@ -7,7 +7,7 @@ use proto::{Client, v1};
 use vocabulary::JobState;
 
 use super::failures;
-use super::filter::{self, Common};
+use super::filter::Common;
 use super::job::JobRef;
 use super::pagination::each_page;
 use super::syntax::JobSelector;
@@ -187,7 +187,7 @@ impl Jobs {
         let mut jobs = Vec::new();
         let request = v1::ListJobsRequest { filter: Some(filter.clone()), ..Default::default() };
         each_page(client, request, |page| {
-            jobs.extend(page.into_iter().filter(|job| filter::has(&filter, job) && is_named(job)));
+            jobs.extend(page.into_iter().filter(is_named));
             true
         })
         .await?;
@@ -237,10 +237,10 @@ fn target(job: &v1::Job, states: &[String], words: &[JobSelector]) -> Option<Tar
 /// The jobs with these ids that are no tasks of arrays, in their order.
 async fn span(client: &Client, (first, last): (u64, u64), ended: bool) -> Result<Vec<v1::Job>, Failure> {
     let filter = v1::JobFilter { ids: vec![v1::IdRange { first, last }], whole: true, ..Default::default() };
-    let request = v1::ListJobsRequest { by_id: true, ended, filter: Some(filter.clone()), ..Default::default() };
+    let request = v1::ListJobsRequest { by_id: true, ended, filter: Some(filter), ..Default::default() };
     let mut jobs: BTreeMap<u64, v1::Job> = BTreeMap::new();
     each_page(client, request, |page| {
-        jobs.extend(page.into_iter().filter(|job| filter::has(&filter, job)).map(|job| (job.id, job)));
+        jobs.extend(page.into_iter().map(|job| (job.id, job)));
         true
     })
     .await?;
@@ -330,8 +330,8 @@ mod tests {
         let chosen = |states: &[&str]| {
             let states: Vec<String> = states.iter().map(|state| (*state).to_owned()).collect();
             // As the cluster's answer has them.
-            let filter = v1::JobFilter { states: states.clone(), ..Default::default() };
-            let jobs: Vec<v1::Job> = sweep().into_iter().filter(|job| filter::has(&filter, job)).collect();
+            let mut jobs = sweep();
+            jobs.retain(|job| states.is_empty() || states.contains(&job.state) || job.array.is_some());
             let found = choose_among(jobs, &states, &[]);
             let name = |target: &Target| match target {
                 Target::Job(job) => job.to_string(),

@@ -62,10 +62,10 @@ async fn yields_to_job(client: &Client, name: &ServiceName, owner: &str, stale: 
     }
     let filter = v1::JobFilter { users: vec![me], names: vec![name.0.clone()], whole: true, ..Default::default() };
     let request =
-        v1::ListJobsRequest { read: read_mode(stale), brief: true, filter: Some(filter.clone()), ..Default::default() };
+        v1::ListJobsRequest { read: read_mode(stale), brief: true, filter: Some(filter), ..Default::default() };
     let mut has_job = false;
     each_page(client, request, |page| {
-        has_job = page.iter().any(|job| job.service.is_empty() && super::filter::has(&filter, job));
+        has_job = page.iter().any(|job| job.service.is_empty());
         !has_job
     })
     .await?;
@@ -98,8 +98,7 @@ impl ServiceName {
         let request = v1::ListServicesRequest { read: read_mode(stale), name: self.0.clone() };
         let service = match client.list_services(request).await {
             Ok(mut reply) => reply.services.pop(),
-            // Replicas up to release 0.3.0 lack the RPC.
-            Err(Error::Refused { code: Code::NotFound | Code::Unimplemented, .. }) => None,
+            Err(Error::Refused { code: Code::NotFound, .. }) => None,
             Err(error) => return Err(error.into()),
         };
         service.ok_or_else(|| {

@@ -8,7 +8,6 @@ use vocabulary::JobState;
 use super::job::{JobRef, array_of};
 use crate::array::{MAX_RANGES, all_indexes, all_without, indexes, intersection, join, nth_of, unstarted};
 use crate::connect::calls::{kill, known, read_mode, tasks_that_ended};
-use crate::connect::feature_level::{GatedOption, level, needs_level, require_level_of};
 use crate::connect::user;
 use crate::exit::{CONFLICT, Failure, NOT_FOUND};
 
@@ -26,25 +25,12 @@ impl fmt::Display for Tasks {
     }
 }
 
-/// Needs a newer cluster.
-pub const UNSTARTED: &[GatedOption] = &[(true, "cancelling tasks that have not started", 2)];
-
 /// What can be done to tasks without ending them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskAction {
     Hold,
     Release,
     Requeue,
-}
-
-impl TaskAction {
-    fn name(self) -> &'static str {
-        match self {
-            TaskAction::Hold => "hold",
-            TaskAction::Release => "release",
-            TaskAction::Requeue => "requeue",
-        }
-    }
 }
 
 /// What a cancel, hold or requeue carries besides its jobs.
@@ -60,22 +46,14 @@ impl Motive {
         let Self { reason, as_operator } = self.clone();
         v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: user(), reason, as_operator }
     }
-
-    /// Refuses a motive that the cluster would drop.
-    pub async fn check_level(&self, client: &Client) -> Result<(), Failure> {
-        require_level_of(client, &self.request(0)).await
-    }
 }
 
-/// Advice for a command that cannot apply to just `some` unstarted tasks.
-pub fn instead(verb: &str, array: JobRef, some: &dyn fmt::Display) -> String {
-    let all = format!("use ares {verb} {array} for all of its tasks that have not started");
-    match verb {
-        "update" => format!(
-            "{all}; for only these tasks, run ares cancel {some}, then ares resubmit {some}, and update the new job"
-        ),
-        _ => format!("{all}; selecting only some of them requires feature level 2"),
-    }
+/// An update cannot apply to just `some` unstarted tasks.
+pub fn advice_to_update_unstarted(array: JobRef, some: &dyn fmt::Display) -> String {
+    format!(
+        "use ares update {array} for all of its tasks that have not started; for only these tasks, run ares cancel \
+         {some}, then ares resubmit {some}, and update the new job"
+    )
 }
 
 impl Tasks {
@@ -125,10 +103,11 @@ impl Tasks {
     }
 
     /// The jobs to change: started tasks individually, and the array for unstarted ones, all of which must then be
-    /// selected. `verb` names the command.
-    pub async fn jobs(&self, client: &Client, verb: &str) -> Result<Vec<JobRef>, Failure> {
-        let (named, job) = (self.of_array(client).await?, self.whole(client).await?);
-        self.split(&named, &unstarted(&job), &job.cancelled_indexes, verb)
+    /// selected.
+    pub async fn jobs(&self, client: &Client) -> Result<Vec<JobRef>, Failure> {
+        let named = self.of_array(client).await?;
+        let job = self.whole(client).await?;
+        self.split(&named, &unstarted(&job), &job.cancelled_indexes)
     }
 
     fn split(
@@ -136,13 +115,12 @@ impl Tasks {
         named: &[v1::IndexRange],
         left: &[v1::IndexRange],
         cancelled: &[v1::IndexRange],
-        verb: &str,
     ) -> Result<Vec<JobRef>, Failure> {
         let waiting = intersection(named, left);
         if !waiting.is_empty() && !all_without(left, named).is_empty() {
             let what = format!("tasks {} of array {} have not started", indexes(&waiting), self.array);
             let some = Self { array: self.array, ranges: waiting };
-            return Err(Failure::new(CONFLICT, what).advise(instead(verb, self.array, &some)));
+            return Err(Failure::new(CONFLICT, what).advise(advice_to_update_unstarted(self.array, &some)));
         }
         let begun = all_without(&all_without(named, left), cancelled);
         Ok((!waiting.is_empty()).then_some(self.array).into_iter().chain(self.tasks(&begun)).collect())
@@ -156,13 +134,14 @@ impl Tasks {
         how: TaskAction,
         motive: &Motive,
     ) -> Result<(Option<Self>, Vec<JobRef>), Failure> {
-        let (named, mut job) = (self.of_array(client).await?, self.whole(client).await?);
+        let named = self.of_array(client).await?;
+        let mut job = self.whole(client).await?;
         let left = unstarted(&job);
         let waiting = intersection(&named, &left);
         // The array's own release also ends its other holds, such as that after a restore.
         let is_whole = how == TaskAction::Release && all_without(&left, &named).is_empty();
-        if waiting.is_empty() || is_whole || level(client).await? < 2 {
-            return Ok((None, self.split(&named, &left, &job.cancelled_indexes, how.name())?));
+        if waiting.is_empty() || is_whole {
+            return Ok((None, self.split(&named, &left, &job.cancelled_indexes)?));
         }
         let ranges = if waiting.len() <= MAX_RANGES { waiting.clone() } else { self.ranges.clone() };
         if ranges.len() > MAX_RANGES && how != TaskAction::Requeue {
@@ -174,7 +153,8 @@ impl Tasks {
                 Failure::new(CONFLICT, what).advise(format!("use contiguous ranges, such as {}_50-99", self.array))
             );
         }
-        let (request_id, array_job_id) = (proto::request_id(), self.array.number());
+        let request_id = proto::request_id();
+        let array_job_id = self.array.number();
         let Motive { reason, as_operator } = motive.clone();
         let request = v1::SteerTasksRequest { request_id, array_job_id, ranges, user: user(), reason, as_operator };
         match how {
@@ -194,8 +174,7 @@ impl Tasks {
     pub async fn cancel(&self, client: &Client, why: &str) -> Result<(), Failure> {
         let array = array_of(client, self.array.number(), self).await?;
         let named = self.named(&array)?;
-        let by_ranges = needs_level(client, UNSTARTED).await;
-        if by_ranges.is_ok() && self.ranges.len() <= MAX_RANGES {
+        if self.ranges.len() <= MAX_RANGES {
             return self.cancel_ranges(client, self.ranges.clone(), why).await;
         }
         let request = v1::GetJobRequest { job_id: self.array.number(), read: read_mode(false) };
@@ -205,7 +184,6 @@ impl Tasks {
             named.into_iter().partition(|range| !intersection(std::slice::from_ref(range), &left).is_empty());
         let mut is_done = false;
         if !waiting.is_empty() {
-            by_ranges?;
             let gaps = self.gaps(&waiting, &job.cancelled_indexes)?;
             is_done = gaps != job.cancelled_indexes;
             if is_done {
@@ -273,8 +251,7 @@ impl Tasks {
         })
     }
 
-    /// Cancels tasks that have started, one by one: for a cluster below level 2, and for more ranges than a request may
-    /// have.
+    /// Cancels tasks that have started, one by one: for more ranges than a request may have.
     async fn cancel_begun(
         &self,
         client: &Client,
@@ -305,17 +282,17 @@ mod tests {
     }
 
     #[test]
-    fn unstarted_tasks_can_be_held_only_together_through_their_array() {
+    fn unstarted_tasks_can_be_updated_only_together_through_their_array() {
         let jobs = |named: &str, left: &str, cancelled: &str| {
             let tasks = Tasks { array: JobRef::from_id(17), ranges: ranges(named) };
-            let jobs = tasks.split(&ranges(named), &ranges(left), &ranges(cancelled), "hold");
+            let jobs = tasks.split(&ranges(named), &ranges(left), &ranges(cancelled));
             jobs.map(|jobs| jobs.iter().map(JobRef::to_string).collect::<Vec<_>>().join(" "))
                 .map_err(|failure| format!("{}. {}", failure.message, failure.advice))
         };
         assert_eq!(jobs("0-2", "5-9", ""), Ok("17_0 17_1 17_2".to_owned()));
         assert_eq!(jobs("3-9", "5-9", "4"), Ok("17 17_3".to_owned()), "a cancelled one has ended");
-        let apart = jobs("6-7", "5-9", "").expect_err("the others would be held, too");
-        assert!(apart.starts_with("tasks 6-7 of array 17 have not started. use ares hold 17 for all"), "{apart}");
+        let apart = jobs("6-7", "5-9", "").expect_err("the others would be updated, too");
+        assert!(apart.starts_with("tasks 6-7 of array 17 have not started. use ares update 17 for all"), "{apart}");
     }
 
     #[test]

@@ -15,7 +15,6 @@ use std::path::{Path, PathBuf};
 use proto::upload::SendError;
 use proto::{Client, reason, v1};
 
-use crate::connect::feature_level::needs_level;
 use crate::connect::user;
 use crate::exit::{FAILURE, Failure};
 use crate::job::directory;
@@ -79,7 +78,6 @@ async fn prepare(
         Failure::usage(format!("--upload {dir:?} is not a directory"))
             .advise("use --upload . for the current directory")
     })?;
-    needs_level(client, &[(true, "--upload", 3)]).await?;
     let limits = client.get_policy(v1::GetPolicyRequest::default()).await?.uploads.unwrap_or_default();
     let listing = tokio::task::spawn_blocking(move || Listing::new(root, &env_files, limits))
         .await

@@ -8,7 +8,7 @@ use client::array::{intersection, read};
 use client::connect::calls::read_mode;
 use client::connect::follow::adopted_job;
 use client::connect::run_time::Clock;
-use client::selectors::{BULK_PAGE_SIZE, JobQuery};
+use client::selectors::BULK_PAGE_SIZE;
 use proto::{Client, reason, v1};
 
 use super::job_view::{NORMAL, SlurmJob};
@@ -173,13 +173,12 @@ impl<'a, T> Rows<'a, T> {
         mut request: v1::ListJobsRequest,
         of: impl Fn(SlurmJob) -> T,
     ) -> Result<Self, proto::Error> {
-        let chosen = JobQuery::from(request.filter.clone().unwrap_or_default());
         // A job that ended between two pages is on both, and the later one tells its end.
         let (mut places, mut outdated) = (HashMap::<u64, Range<usize>>::new(), HashSet::new());
         let client = self.client.staying();
         let mut reply = client.list_jobs(&request).await?;
         loop {
-            let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
+            let is_last = reply.next_page.is_empty();
             request.page = reply.next_page;
             // Small pages keep both sides busy and fit in the cache, but each page's overhead grows with the cluster.
             request.limit = u32::try_from(places.len() / 4).unwrap_or(u32::MAX).clamp(FIRST_PAGE_SIZE, BULK_PAGE_SIZE);
@@ -194,11 +193,10 @@ impl<'a, T> Rows<'a, T> {
                 if at % ROW_BATCH_SIZE == 0 {
                     tokio::task::yield_now().await;
                 }
-                if chosen.takes_all() || chosen.has(&job) {
-                    let (id, first) = (job.id, self.rows.len());
-                    self.add(job, &of).await;
-                    outdated.extend(places.insert(id, first..self.rows.len()).into_iter().flatten());
-                }
+                let first = self.rows.len();
+                let id = job.id;
+                self.add(job, &of).await;
+                outdated.extend(places.insert(id, first..self.rows.len()).into_iter().flatten());
             }
             let Some(next) = next else {
                 let mut places = 0..;

@@ -7,7 +7,7 @@ use client::array::{MAX_RANGES, read};
 use client::connect::calls::read_mode;
 use client::connect::{shown_user, user};
 use client::exit::{Failure, in_one_line};
-use client::job::submission::{self, adapt_to_level};
+use client::job::submission::{self, add_umask_and_trace};
 use client::job::{self, JobArgs, directory};
 use client::output::humanize::spelled;
 use client::partitions;
@@ -281,7 +281,7 @@ async fn smallest_job(client: &Client, line: &Line, name: &str, program: &Progra
 async fn spec_of(client: &Client, job: &JobArgs) -> Result<v1::JobSpec, SlurmError> {
     let mut spec = job.spec(0, None).map_err(in_theirs)?;
     job.resolve_with_cluster(client, &mut spec).await?;
-    adapt_to_level(client, &mut spec).await?;
+    add_umask_and_trace(&mut spec);
     Ok(spec)
 }
 

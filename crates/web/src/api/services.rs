@@ -42,10 +42,6 @@ fn with_advice(problem: Problem) -> Problem {
     }
 }
 
-async fn require_level(cx: &Context) -> Result<(), Problem> {
-    cx.rpc.require_level(4, &["a service"]).await
-}
-
 pub(super) async fn list(cx: Context) -> Result<Json<Services>, Problem> {
     Ok(Json(Services { services: select(&cx.rpc, "").await? }))
 }
@@ -81,7 +77,6 @@ pub(super) async fn deploy(
     Params(ServicePath { name }): Params<ServicePath>,
     JsonBody(Deployment { job, options }, raw): JsonBody<Deployment>,
 ) -> Result<Created<Deployed>, Problem> {
-    require_level(&cx).await?;
     let sent = &raw.json["job"];
     let mut job = job_spec(&cx.rpc, job, &sent.to_string()).await.map_err(nest_job_fields)?;
     job.explicit_options = explicit_options(&|field| sent.get(field).is_some());
@@ -100,7 +95,6 @@ pub(super) async fn roll_back(
     cx: Context,
     Params(ServicePath { name }): Params<ServicePath>,
 ) -> Result<Json<view::Service>, Problem> {
-    cx.rpc.require_level(5, &["a rollback"]).await?;
     let request = v1::RollbackServiceRequest { request_id: cx.request_id()?, user: cx.user.clone(), name };
     let reply = cx.rpc.change(call!(services, rollback_service, request)).await.map_err(with_advice)?;
     Ok(Json(view::Service::new(&reply.service.unwrap_or_default())))
@@ -120,7 +114,6 @@ pub(super) async fn remove(
     cx: Context,
     Params(ServicePath { name }): Params<ServicePath>,
 ) -> Result<NoContent, Problem> {
-    require_level(&cx).await?;
     let request = v1::RemoveServiceRequest { request_id: cx.request_id()?, user: cx.user.clone(), name };
     cx.rpc.change(call!(services, remove_service, request)).await.map(|_| NoContent).map_err(with_advice)
 }
@@ -144,7 +137,6 @@ pub(super) async fn create_token(
     Params(ServicePath { name: service }): Params<ServicePath>,
     JsonBody(NewServiceToken { name, sha256, ttl_ms }, _): JsonBody<NewServiceToken>,
 ) -> Result<Json<view::ServiceToken>, Problem> {
-    require_level(&cx).await?;
     let hash = <[u8; 32] as hex::FromHex>::from_hex(&sha256);
     let secret_hash = hash.map_err(|_| Problem::invalid_field("sha256", "expected 64 hex digits"))?.to_vec().into();
     let (request_id, user) = (cx.request_id()?, cx.user.clone());
@@ -165,7 +157,6 @@ pub(super) async fn revoke_token(
     cx: Context,
     Params(TokenPath { name: service, token: name }): Params<TokenPath>,
 ) -> Result<NoContent, Problem> {
-    require_level(&cx).await?;
     let request = v1::RevokeServiceTokenRequest { request_id: cx.request_id()?, user: cx.user.clone(), service, name };
     cx.rpc.change(call!(services, revoke_service_token, request)).await.map(|_| NoContent).map_err(with_advice)
 }

@@ -64,7 +64,7 @@ fn described(visit: &PageRequest<'_>, status: &v1::StatusReply) -> Markup {
     let own = status.members.iter().find(|member| member.replica_id == status.replica_id);
     facts([
         ("Address", html! { @if let Some(own) = own { (own.api_addr) } }),
-        ("Version", html! { (status.version) ", feature level " (status.level.max(1)) }),
+        ("Version", html! { (status.version) ", feature level " (status.level) }),
         (
             "Log",
             html! { "term " (status.term) ", " (grouped(status.applied_index)) " of " (grouped(status.last_log_index)) " entries applied" },

@@ -52,7 +52,7 @@ impl<'a> Collector<'a> {
         let parts: Vec<_> = (0_u32..).zip(attempt.nodes.clone()).map(part).collect();
         let tail_bytes = tail_bytes / (parts.len().max(1) as u64 * u64::from(ranks));
         let mut all = self.attempt(job, attempt.token, &parts, tail_bytes.clamp(MIN_TAIL_BYTES, MAX_TAIL_BYTES)).await;
-        // The cluster has recorded one exit, which helps if that agent is unreachable or of an older release.
+        // The cluster has recorded one exit, which helps if that agent is unreachable.
         let recorded = compat::split_rank(&attempt.text).map(|(rank, _)| rank).filter(|_| attempt.has_exit);
         for rank in all.iter_mut().filter(|it| it.task.is_none()) {
             rank.exit = rank.exit.or(attempt.exit.filter(|_| recorded == Some(rank.rank)).map(exit));
@@ -190,16 +190,6 @@ pub(crate) async fn fetch_report(
     request: v1::ReadLogRequest,
 ) -> Result<v1::RankReport, Status> {
     let mut agent = agent.ok_or_else(|| Status::not_found("the node is no longer registered"))?;
-    let (limit, mut data) = (request.tail_bytes as usize, Vec::new());
-    let mut chunks = agent.read_log(request).await?.into_inner();
-    while data.len() < limit
-        && let Some(chunk) = chunks.message().await?
-    {
-        match chunk.report {
-            Some(report) => return Ok(report),
-            None => data.extend_from_slice(&chunk.data),
-        }
-    }
-    // An older agent ignores the request for a report, and sends the end of the log.
-    Ok(v1::RankReport { lines: v1::LogChunk { data: data.into(), ..Default::default() }.lines(), ..Default::default() })
+    let chunk = agent.read_log(request).await?.into_inner().message().await?;
+    chunk.and_then(|chunk| chunk.report).ok_or_else(|| Status::unavailable("the agent sent no report"))
 }

@@ -59,7 +59,7 @@ pub(crate) async fn for_caller(rpc: &RpcClient, host: &dyn Host, array: &v1::Job
         }
         Ok(job)
     };
-    let clock = Clock::of(&rpc.status().await?);
+    let clock = Some(Clock::of(&rpc.status().await?));
     let sweep = Sweep::read(rpc, array.clone()).await?;
     read(&sweep, tasks::ranges(array), clock, fetch, &|node: &str| host.agent(node), |_, _| {}).await
 }

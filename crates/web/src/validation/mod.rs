@@ -34,7 +34,7 @@ pub(crate) struct Rules {
     pub(crate) parameters: Vec<Value>,
     pub(crate) body: Option<Value>,
     pub(crate) is_body_optional: bool,
-    /// The one field that is read from a JSON body. All else is ignored, as in the releases that read no body here.
+    /// The one field that is read from a JSON body. All else is ignored, since programs may send any body here.
     pub(crate) only_field: Option<&'static str>,
     /// The handler reads the body as a stream of bytes.
     pub(crate) is_body_binary: bool,

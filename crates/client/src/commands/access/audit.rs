@@ -67,9 +67,7 @@ fn list(args: &Args, global: &Global) -> Outcome {
     };
     let (client, runtime) = (client(global)?, runtime()?);
     let lines = runtime.block_on(fetch(&client, wanted, u64::MAX))?;
-    let parsed = lines.iter().filter_map(|line| Some((AuditRecord::parse(line)?, line)));
-    // Replicas up to 0.5.0 do not filter by node.
-    let records: Vec<_> = parsed.filter(|(record, _)| node.is_none_or(|node| record.is_about_node(node))).collect();
+    let records: Vec<_> = lines.iter().filter_map(|line| Some((AuditRecord::parse(line)?, line))).collect();
     // A removed node keeps its history, so only a name without records can be a mistake.
     if let Some(name) = args.node.as_ref().filter(|_| records.is_empty()) {
         let nodes = runtime.block_on(client.list_nodes(named([name])))?.nodes;

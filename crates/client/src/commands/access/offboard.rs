@@ -7,7 +7,6 @@ use job_runtime::accounts;
 use proto::{Client, reason, v1};
 use serde_json::json;
 
-use crate::connect::feature_level::level;
 use crate::connect::{client, runtime, shown_user};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
@@ -146,9 +145,6 @@ async fn revoke_tokens(client: &Client, user: &str) -> Result<Vec<String>, proto
 
 /// Otherwise they and their tokens would work again once the name has a role.
 async fn remove_services(client: &Client, user: &str) -> Result<Vec<String>, Failure> {
-    if level(client).await? < 4 {
-        return Ok(Vec::new());
-    }
     let services = client.list_services(v1::ListServicesRequest::default()).await?.services;
     let own = services.into_iter().filter(|service| service.user == user);
     let names: Vec<String> = own.filter_map(|service| Some(service.spec?.name)).collect();

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use proto::v1;
 
-use crate::connect::feature_level::{check_level, level};
 use crate::connect::{allow_slow_response, client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
 use crate::global::Global;
@@ -16,20 +15,14 @@ use crate::values::lease_ms;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
 pub fn extend(time: &str, global: &Global) -> Outcome {
-    let (ttl_ms, mut client, runtime) = (lease_ms("TIME", time)?, client(global)?, runtime()?);
-    let level = runtime.block_on(level(&client))?;
-    check_level(level, &[(true, "extend-leases", 3)])?;
+    let ttl_ms = lease_ms("TIME", time)?;
+    let mut client = client(global)?;
     allow_slow_response(&mut client, RESPONSE_TIMEOUT);
-    let reply = runtime.block_on(client.extend_leases(v1::ExtendLeasesRequest { ttl_ms }))?;
+    let reply = runtime()?.block_on(client.extend_leases(v1::ExtendLeasesRequest { ttl_ms }))?;
     eprintln!("Running jobs whose lease is now {} or longer: {}.", spelled(ttl_ms), reply.attempts);
     if reply.skipped_nodes.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    let mut advice = "start or upgrade their agents, and run this again".to_owned();
-    if level < 4 {
-        advice += "; if they respond and are up to date, a node joined after its job was submitted, which needs \
-                   feature level 4";
-    }
     Err(Failure::new(FAILURE, format!("the leases on {} were not extended", reply.skipped_nodes.join(", ")))
-        .advise(advice))
+        .advise("start their agents, and run this again"))
 }

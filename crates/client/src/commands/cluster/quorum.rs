@@ -114,11 +114,10 @@ pub fn warning(found: &StatusReplies, is_secure: bool) -> Option<String> {
         down.first().map(String::as_str).unwrap_or_default(),
         join_hint(is_secure)
     );
-    let lease = if newest(found).is_some_and(|reply| reply.level >= 2) { 15 } else { 5 };
     Some(match up.checked_sub(needed) {
         None => format!(
             "NO QUORUM: {missing}. Nothing can be submitted or changed until {needed} respond: restart them. Jobs \
-             keep running only until their leases expire, by default {lease} min after quorum was lost. If their \
+             keep running only until their leases expire, by default 15 min after quorum was lost. If their \
              disks are permanently lost, see ares cluster recover --help to rebuild the cluster from a surviving \
              replica."
         ),

@@ -6,24 +6,17 @@ use proto::error::detailed;
 use proto::v1;
 use vocabulary::Cause;
 
-use crate::connect::feature_level::level;
 use crate::connect::{client, runtime};
-use crate::exit::{CONFLICT, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::values::node_names;
-
-/// `restore --hold` raises the cluster to this level. Replicas below it may not know the request.
-const HOLD_LEVEL: u32 = 5;
 
 /// `off`: lists of node names and ranges.
 pub fn confirm(off: &[String], global: &Global) -> Outcome {
     let off_nodes = node_names("--off", off)?;
-    let (client, runtime) = (client(global)?, runtime()?);
-    if runtime.block_on(level(&client))? < HOLD_LEVEL {
-        return Err(Failure::new(CONFLICT, "the cluster was not restored with --hold"));
-    }
+    let client = client(global)?;
     let request = v1::ConfirmRestoreRequest { request_id: proto::request_id(), off_nodes };
-    runtime.block_on(detailed(client.confirm_restore(request))).map_err(|error| with_advice(error.into()))?;
+    runtime()?.block_on(detailed(client.confirm_restore(request))).map_err(|error| with_advice(error.into()))?;
     eprintln!("The restore is confirmed: jobs start again.");
     Ok(ExitCode::SUCCESS)
 }

@@ -120,7 +120,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             }
         }
         (Some(log), None) if log.record(&checkpoint).is_ok() => await_replication(&log, timeout)?,
-        // Outside the job, under an older agent, or on a full disk.
+        // Outside the job, or on a full disk.
         (log, _) => {
             let request =
                 v1::RecordCheckpointRequest { request_id: proto::request_id(), token, path: path.clone(), step };

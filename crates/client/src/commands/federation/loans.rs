@@ -4,7 +4,6 @@ use proto::error::detailed;
 use proto::v1;
 
 use super::refused;
-use crate::connect::feature_level::needs_level;
 use crate::connect::{client_with_token, runtime};
 use crate::exit::Failure;
 use crate::global::Global;
@@ -52,10 +51,7 @@ pub fn host(args: Host, global: &Global) -> Result<String, Failure> {
         ),
     };
     let request = v1::HostClusterRequest { request_id: proto::request_id(), name, account, tenant };
-    let reply = runtime()?.block_on(async {
-        needs_level(&client, &[(true, "ares clusters", 2)]).await?;
-        detailed(client.host_cluster(request)).await.map_err(refused)
-    })?;
+    let reply = runtime()?.block_on(detailed(client.host_cluster(request))).map_err(refused)?;
     eprintln!("{message}");
     Ok(reply.name)
 }

@@ -11,7 +11,6 @@ use proto::error::{DetailedError, detailed};
 use proto::{Client, Secret, reason, v1};
 use serde_json::json;
 
-use crate::connect::feature_level::needs_level;
 use crate::connect::{address, client, client_with_token, reachable, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
 use crate::global::Global;
@@ -153,7 +152,6 @@ async fn warn_of_gaps(client: &Client, v1::Prices { by_type }: &v1::Prices) -> R
 
 /// Returns the cluster's name; empty if nothing was to be set.
 async fn set(client: &Client, Own { name, region }: Own) -> Result<String, Failure> {
-    needs_level(client, &[(true, "ares clusters", 2)]).await?;
     if name.is_none() && region.is_none() {
         return Ok(String::new());
     }
@@ -216,7 +214,6 @@ fn join(addresses: &str, invitation: &Secret, admin: Admin, global: &Global) -> 
 
 /// The name and the region that the cluster has now. One without a name keeps the first that it gets.
 async fn named(client: &Client) -> Result<Own, Failure> {
-    needs_level(client, &[(true, "ares clusters", 2)]).await?;
     let here = client.list_clusters(v1::ListClustersRequest {}).await?.clusters.into_iter().next();
     let v1::ClusterSummary { name, region, .. } = here.and_then(|here| here.summary).unwrap_or_default();
     Ok(Own { name: Some(name).filter(|name| !name.is_empty()), region: Some(region) })

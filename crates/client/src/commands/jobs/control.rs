@@ -1,7 +1,6 @@
 //! The verbs that change jobs: `ares cancel`, `hold`, `release` and `requeue`. Each job is tried; the exit code is the first
 //! failure's.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use proto::{Client, v1};
@@ -9,14 +8,13 @@ use vocabulary::{Verdict, compat};
 
 use super::holds::Review;
 use crate::array;
-use crate::connect::calls::{KILL_LEVEL, kill, known};
-use crate::connect::feature_level::needs_level;
+use crate::connect::calls::{kill, known};
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::output::humanize::{counted, to_come};
 use crate::output::{self, Format};
-use crate::selectors::{JobRef, Jobs, Motive, Target, TaskAction, Tasks, UNSTARTED, bulk};
+use crate::selectors::{JobRef, Jobs, Motive, Target, TaskAction, Tasks, bulk};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -182,9 +180,7 @@ impl Verb {
 pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
     let client = client(&global)?;
     runtime()?.block_on(async {
-        needs_level(&client, &[(verb == Verb::Kill, "--signal KILL", KILL_LEVEL)]).await?;
         let motive = &Motive { reason: args.reason.clone().unwrap_or_default(), as_operator: false };
-        motive.check_level(&client).await?;
         let found = args.jobs.find(&client, false).await?;
         found.refuse_home_array(&global)?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
@@ -193,7 +189,7 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
         }
         let summary = found.summary();
         let Review { targets, reasons, kept } = match verb {
-            Verb::Release => Review::of(&client, found.targets, summary.is_some()).await?,
+            Verb::Release => Review::of(&client, found.targets, summary.is_some()).await,
             _ => Review { targets: found.targets, ..Review::default() },
         };
         let is_all_kept = targets.is_empty() && !kept.is_empty();
@@ -277,19 +273,14 @@ struct Work<'a> {
 
 impl Work<'_> {
     async fn each(&mut self, targets: Vec<Target>) {
-        // Below level 2 all unstarted tasks of an array are refused for the same reason, so one message counts them.
-        let mut repeats = BTreeMap::<u64, u32>::new();
         for target in targets {
             let jobs = match target {
                 Target::Job(job) => vec![job],
                 Target::Tasks(some) => self.tasks(some).await,
             };
             for job in jobs {
-                self.job(job, &mut repeats).await;
+                self.job(job).await;
             }
-        }
-        for (array, more) in repeats.into_iter().filter(|(_, more)| *more > 0) {
-            eprintln!("ares: the same applies to {} more of array {array}.", counted(more, "task"));
         }
     }
 
@@ -306,23 +297,13 @@ impl Work<'_> {
         jobs
     }
 
-    /// `repeats` counts, per array, the refusals of unstarted tasks after the first, which alone is reported.
-    async fn job(&mut self, job: JobRef, repeats: &mut BTreeMap<u64, u32>) {
+    async fn job(&mut self, job: JobRef) {
         match steer(self.client, self.verb, self.motive, job, false).await {
             Ok((job_id, waits)) => {
                 self.verb.tell(&name(self.client, job).await, waits);
                 self.done.jobs.push(job_id);
             }
-            Err(failure) => {
-                let array = job.array().filter(|_| failure.reason == proto::reason::CONFLICT.name);
-                let array = array.map(JobRef::number);
-                if let Some(more) = array.and_then(|array| repeats.get_mut(&array)) {
-                    *more += 1;
-                    return;
-                }
-                repeats.extend(array.map(|array| (array, 0)));
-                self.report(failure);
-            }
+            Err(failure) => self.report(failure),
         }
     }
 
@@ -425,14 +406,7 @@ async fn steer(
         Err(error) if error.reason() == proto::reason::ALREADY_DECIDED.name => {
             Err(ends_already(job, &look().await.ending, error.into()))
         }
-        Err(error) => {
-            let failure = known(error, job_id);
-            if verb == Verb::Cancel && failure.reason == proto::reason::CONFLICT.name {
-                let reason = failure.reason.clone();
-                needs_level(client, UNSTARTED).await.map_err(|old| Failure { reason, ..old })?;
-            }
-            Err(verb.refused(job, failure))
-        }
+        Err(error) => Err(verb.refused(job, known(error, job_id))),
     }
 }
 

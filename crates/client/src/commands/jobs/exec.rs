@@ -78,7 +78,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         terminal::describe(&mut env);
     }
     if gpus == Some(0) {
-        // In the request, 0 means all GPUs. Variables also work with older agents.
+        // In the request, 0 means all GPUs.
         for name in ["CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"] {
             env.entry(name.to_owned()).or_default();
         }

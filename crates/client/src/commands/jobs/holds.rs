@@ -3,12 +3,9 @@
 use futures::{StreamExt, stream};
 use proto::{Client, v1};
 
-use crate::connect::feature_level::level;
-use crate::exit::Failure;
 use crate::output::visible;
 use crate::selectors::{Target, each_page, reasons};
 
-const NOTES_LEVEL: u32 = 6;
 const MAX_CONCURRENT: usize = 64;
 
 /// The reasons of the holds that releasing a target would end; `None` if they cannot be read.
@@ -55,10 +52,7 @@ pub(super) struct Review {
 
 impl Review {
     /// `is_bulk`: the user did not name the targets one by one.
-    pub(super) async fn of(client: &Client, mut targets: Vec<Target>, is_bulk: bool) -> Result<Self, Failure> {
-        if level(client).await? < NOTES_LEVEL {
-            return Ok(Self { targets, ..Self::default() });
-        }
+    pub(super) async fn of(client: &Client, mut targets: Vec<Target>, is_bulk: bool) -> Self {
         let found: Vec<_> =
             stream::iter(&targets).map(|target| holds_of(client, target)).buffered(MAX_CONCURRENT).collect().await;
         let mut selected: Vec<(Target, String)> = Vec::new();
@@ -66,7 +60,8 @@ impl Review {
             selected.extend(reasons.map(|reasons| (target.clone(), visible(&reasons.join("; ")))));
         }
         let mut kept = Vec::new();
-        for (reason, group) in if is_bulk { reasons::to_keep(selected.clone()) } else { Default::default() } {
+        let groups = if is_bulk { reasons::to_keep(selected.clone()) } else { Default::default() };
+        for (reason, group) in groups {
             targets.retain(|target| !group.contains(target));
             selected.retain(|(_, other)| *other != reason);
             let names = group.iter().map(name).collect::<Vec<_>>().join(" ");
@@ -76,7 +71,7 @@ impl Review {
             selected.into_iter().map(|(_, reason)| reason).filter(|it| !it.is_empty()).collect();
         reasons.sort_unstable();
         reasons.dedup();
-        Ok(Self { targets, reasons, kept })
+        Self { targets, reasons, kept }
     }
 }
 

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use proto::v1;
 use vocabulary::removal::EVERYTHING;
 
-use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime, user};
 use crate::exit::{CONFLICT, Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
@@ -42,7 +41,6 @@ pub fn run(args: Args, global: Global) -> Outcome {
         paths.push(EVERYTHING.to_owned());
     }
     runtime()?.block_on(async {
-        needs_level(&client, &[(true, "ares rm", 6)]).await?;
         let is_named = job.name().is_some();
         let (job_id, ranges) = job.resolve_one(&client).await?;
         if is_named {

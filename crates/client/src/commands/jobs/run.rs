@@ -19,7 +19,7 @@ use crate::exit::{self, Failure, Outcome};
 use crate::global::Global;
 use crate::input::stdin::{is_piped, is_waiting};
 use crate::job::directory;
-use crate::job::submission::{adapt_to_level, explain_refusal};
+use crate::job::submission::{add_umask_and_trace, explain_refusal};
 use crate::job::{JobArgs, checks};
 use crate::lint;
 use crate::messages::accepted::{infeasible_warning, print_warning};
@@ -111,10 +111,7 @@ pub async fn submit_and_stream(
     forwards: Forwards,
 ) -> Outcome {
     one_output(&mut spec).iter().for_each(|slip| eprintln!("{slip}"));
-    tokio::select! {
-        adjusted = adapt_to_level(client, &mut spec) => adjusted?,
-        code = signals.next() => return Ok(ExitCode::from(code)),
-    }
+    add_umask_and_trace(&mut spec);
     let body = spec.body.clone().unwrap_or_default();
     let (has_input, directory_note) = (body.input, directory::describe(&body));
     let quiet = view.quiet;
@@ -135,11 +132,6 @@ pub async fn submit_and_stream(
     print_warning("WARNING", &reply.warning);
     infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
     crate::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
-    if !has_input && is_waiting() {
-        eprintln!(
-            "Piped input is not forwarded to job {job_id}: the feature level is too low, see ares cluster level."
-        );
-    }
     if !quiet {
         lint::program::local_program_hint(&spec).iter().for_each(|hint| eprintln!("{hint}"));
     }

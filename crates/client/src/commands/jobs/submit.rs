@@ -16,7 +16,7 @@ use crate::exit::{Failure, IO_ERROR, Outcome, TIMED_OUT, sentence};
 use crate::global::Global;
 use crate::job::checks;
 use crate::job::notices::Accepted;
-use crate::job::submission::{adapt_to_level, explain_refusal};
+use crate::job::submission::{add_umask_and_trace, explain_refusal};
 use crate::job::{JobArgs, request_id, sweep};
 use crate::messages::accepted::{infeasible_warning, is_blocked, print_warning, status};
 use crate::messages::outcome;
@@ -63,25 +63,14 @@ struct Submission<'a> {
 }
 
 impl Submission<'_> {
-    /// Adjusts the job to the cluster, which may have an earlier submission of the same name.
+    /// Completes the job with what only the cluster knows.
     async fn adjust(&mut self, named: Option<request_id::RequestId>) -> Result<(), Failure> {
         if let Some(named) = named {
-            let (known, is_former) = named.resolve(self.client, &self.user).await?;
-            self.request_id = known.as_bytes().to_vec();
+            self.request_id = named.resolve(self.client).await?.as_bytes().to_vec();
             self.is_named = true;
-            if is_former {
-                self.spec = self.job.legacy_spec(RETRIES)?;
-            }
         }
         self.job.resolve_with_cluster(self.client, &mut self.spec).await?;
-        adapt_to_level(self.client, &mut self.spec).await?;
-        if self.is_named {
-            // These releases would refuse a repetition with another umask or none. Their agents ignore it anyway.
-            let version = self.client.status(v1::StatusRequest {}).await?.version;
-            if ["0.1.", "0.2."].iter().any(|release| version.starts_with(release)) {
-                self.spec.body.get_or_insert_default().env.remove(proto::umask::VARIABLE);
-            }
-        }
+        add_umask_and_trace(&mut self.spec);
         Ok(())
     }
 
@@ -93,7 +82,7 @@ impl Submission<'_> {
     async fn submit(&self) -> Result<v1::SubmitJobReply, Failure> {
         let submitted = match detailed(self.client.submit_job(self.request())).await {
             Err(error) if self.is_named && error.error.reason() == proto::reason::REQUEST_MISMATCH.name => {
-                self.repeated().await?.ok_or(error)
+                self.repeated().await.ok_or(error)
             }
             submitted => submitted,
         };
@@ -103,33 +92,14 @@ impl Submission<'_> {
         }
     }
 
-    /// The answer to the first submission of this name, if the same options made another description then: at another time,
-    /// with or without a umask (which replicas up to 0.2.0 compare), without PATH entries (which replicas up to 0.5.0
-    /// compare), or with the defaults of release 0.1.0.
-    async fn repeated(&self) -> Result<Option<v1::SubmitJobReply>, Failure> {
-        let first = request_id::submitted_spec(self.client, &self.request_id).await;
-        let then =
-            first.map(|first| self.job.as_first_submitted(first, self.spec.clone())).filter(|then| *then != self.spec);
-        let mut without_umask = then.clone().unwrap_or_else(|| self.spec.clone());
-        without_umask.body.get_or_insert_default().env.remove(proto::umask::VARIABLE);
-        // A submission without a name has it with any replica, and is repeated by its printed id.
-        let mut with_umask = without_umask.clone();
-        proto::umask::export(&mut with_umask.body.get_or_insert_default().env);
-        let mut specs = Vec::from_iter(then.into_iter().chain([without_umask, with_umask]));
-        for mut spec in specs.clone() {
-            if spec.body.get_or_insert_default().env.remove(proto::PATH_IN_HOME).is_some() {
-                specs.push(spec);
-            }
+    /// The answer to the first submission of this name, if the same options made another description at that time.
+    async fn repeated(&self) -> Option<v1::SubmitJobReply> {
+        let first = request_id::submitted_spec(self.client, &self.request_id).await?;
+        let then = self.job.as_first_submitted(first, self.spec.clone());
+        if then == self.spec {
+            return None;
         }
-        specs.push(self.job.legacy_spec(RETRIES)?);
-        for spec in specs {
-            if let Ok(reply) =
-                self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(spec)), ..self.request() }).await
-            {
-                return Ok(Some(reply));
-            }
-        }
-        Ok(None)
+        self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(then)), ..self.request() }).await.ok()
     }
 
     /// Retry advice for a submission with an unknown outcome.

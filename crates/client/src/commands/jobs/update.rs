@@ -21,7 +21,7 @@ use crate::messages::resources::{describe_shape, each_rank};
 use crate::output::humanize::{counted, limited, span};
 use crate::output::{self, Format};
 use crate::requirements::Needs;
-use crate::selectors::{JobRef, Jobs, Target, bulk, instead};
+use crate::selectors::{JobRef, Jobs, Target, advice_to_update_unstarted, bulk};
 use crate::values::{change_ms, pairs, with_unit_ms};
 
 #[derive(Debug, clap::Args)]
@@ -223,7 +223,7 @@ async fn change(client: &Client, target: Target, to: &NewValues<'_>) -> Result<V
 async fn jobs(client: &Client, target: Target) -> Result<Vec<JobRef>, Failure> {
     match target {
         Target::Job(job) => Ok(vec![job]),
-        Target::Tasks(some) => some.jobs(client, "update").await,
+        Target::Tasks(some) => some.jobs(client).await,
     }
 }
 
@@ -329,7 +329,7 @@ fn refusal(job: JobRef, job_id: u64, error: DetailedError) -> Failure {
             failure.advise(format!("run ares hold {job} and ares requeue {job} first, to stop it and keep it pending"))
         }
         (None, Some(array)) if failure.reason == proto::reason::CONFLICT.name => {
-            failure.advise(instead("update", array, &job))
+            failure.advise(advice_to_update_unstarted(array, &job))
         }
         _ => failure,
     }

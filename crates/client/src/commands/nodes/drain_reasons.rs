@@ -2,7 +2,7 @@
 
 use job_runtime::slurm_env::hostlist;
 use proto::v1;
-use vocabulary::{NodeState, compat};
+use vocabulary::NodeState;
 
 use crate::output::visible;
 use crate::selectors::reasons;
@@ -12,14 +12,7 @@ pub(super) const DEFAULT_REASON: &str = "taken out by an operator";
 
 /// The reason that somebody gave for draining the node; empty if there is none.
 pub(super) fn stated(node: &v1::Node) -> &str {
-    let reason = match &node.drain_reason {
-        Some(reason) => reason,
-        // An older replica only reports it followed by its remarks.
-        None if node.state == NodeState::Out && !compat::explains_recovery(&node.reason) => {
-            node.reason.split("; ").next().unwrap_or_default()
-        }
-        None => "",
-    };
+    let reason = node.drain_reason();
     if reason == DEFAULT_REASON { "" } else { reason }
 }
 

@@ -6,7 +6,6 @@ use proto::{Client, v1};
 use serde_json::json;
 use vocabulary::GpuHealth;
 
-use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
@@ -40,7 +39,6 @@ pub fn run(verb: Verb, global: Global) -> Outcome {
 fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
     let client = client(global)?;
     let name = runtime()?.block_on(async {
-        needs_level(&client, &[(true, "ares gpu", 2)]).await?;
         let nodes = client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
         match find_missing(&nodes, word)? {
             Some((node, gpu)) if out_reason.is_empty() => accept_loss(&client, node, gpu).await,

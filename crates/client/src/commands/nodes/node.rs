@@ -13,7 +13,6 @@ use vocabulary::{Cause, GpuHealth, NodeState};
 
 use super::drain_reasons::{self, DEFAULT_REASON};
 use crate::connect::calls::{named, no_node, read_mode};
-use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
 use crate::connect::{allow_slow_response, client, runtime};
 use crate::exit::{Failure, Outcome, sentence};
@@ -471,8 +470,6 @@ async fn remove(client: &Client, node: String, revoke_access: bool) -> Result<No
     let admin = v1::SetNodeAdminRequest {
         request_id: proto::request_id(),
         node: node.clone(),
-        // A leader of release 0.1.0 ignores `remove`, and takes an empty reason for "back in service".
-        out_reason: compat::REMOVED.to_owned(),
         remove: true,
         shut_out: revoke_access,
         ..Default::default()
@@ -536,7 +533,6 @@ async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Resu
 async fn test_fencing(mut client: Client, node: String) -> Result<NodeChange, Failure> {
     /// Covers the program's timeout and the wait for the node's silence.
     const TEST_TIMEOUT: Duration = Duration::from_secs(90);
-    needs_level(&client, &[(true, "test-fencing", 4)]).await?;
     allow_slow_response(&mut client, TEST_TIMEOUT);
     client.test_fencing(v1::TestFencingRequest { node: node.clone() }).await?;
     let also = Some(format!("Once it has booted again, run ares node resume {node}."));

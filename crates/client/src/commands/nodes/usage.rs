@@ -19,10 +19,9 @@ fn cells(node: &v1::Node) -> Vec<String> {
 
 /// `ann (4 GPUs): 17, 20-22; bob: 31`
 fn users_and_jobs(node: &v1::Node) -> String {
-    let Some(jobs) = view::node_jobs(node) else { return "unknown: the replica is older than 0.6.0".to_owned() };
     let mut entries = Vec::new();
     for (user, gpu_milli) in view::node_users(node) {
-        let mut ids: Vec<u64> = jobs.iter().filter(|job| job.user == user).map(|job| job.job_id).collect();
+        let mut ids: Vec<u64> = node.jobs.iter().filter(|job| job.user == user).map(|job| job.job_id).collect();
         ids.sort_unstable();
         let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
         let gpus = if gpu_milli == 0 { String::new() } else { format!(" ({})", view::counted_gpus(gpu_milli)) };

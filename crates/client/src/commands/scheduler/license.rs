@@ -8,7 +8,6 @@ use proto::v1;
 use serde_json::json;
 
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
@@ -43,12 +42,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
 
 fn set(name: String, count: u32, global: &Global) -> Outcome {
     let client = client(global)?;
-    runtime()?.block_on(async {
-        needs_level(&client, &[(true, "ares license set", 2)]).await?;
-        let request = v1::SetLicenseRequest { request_id: proto::request_id(), name: name.clone(), count };
-        detailed(client.set_license(request)).await.map_err(refused)?;
-        Ok::<_, Failure>(())
-    })?;
+    let request = v1::SetLicenseRequest { request_id: proto::request_id(), name: name.clone(), count };
+    runtime()?.block_on(detailed(client.set_license(request))).map_err(refused)?;
     match count {
         0 => eprintln!("License {name} is deleted."),
         _ => eprintln!("License {name}: at most {count} in use at a time."),

@@ -10,7 +10,6 @@ use serde_json::json;
 use super::exceeding_jobs;
 use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
@@ -110,7 +109,6 @@ fn allowed_tenants(partition: &v1::Partition) -> String {
 fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(), Failure> {
     let client = client(global)?;
     runtime()?.block_on(async {
-        require_level_of(&client, &partition).await?;
         let partition = Some(partition);
         let request = v1::SetPartitionRequest { request_id: proto::request_id(), partition, remove };
         let reply =

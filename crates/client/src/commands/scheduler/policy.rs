@@ -10,7 +10,6 @@ use vocabulary::text::memory;
 use super::exceeding_jobs;
 use super::idle_policy::{self, IdleArgs};
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
@@ -122,11 +121,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         Verb::Show => show(&global),
         Verb::Set(set) => {
-            let (request, client) = (request(*set)?, client(&global)?);
-            let reply = runtime()?.block_on(async {
-                require_level_of(&client, &request).await?;
-                detailed(client.set_policy(request)).await.map_err(by_options)
-            })?;
+            let request = request(*set)?;
+            let client = client(&global)?;
+            let reply = runtime()?.block_on(detailed(client.set_policy(request))).map_err(by_options)?;
             exceeding_jobs::warn(&reply.exceeding);
             eprintln!("The policy is changed.");
             show(&global)

@@ -9,7 +9,6 @@ use serde_json::json;
 
 use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::Outcome;
@@ -88,7 +87,6 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     let name = set.priority.clone();
     let priority = request(set);
     let (runtime, client) = (runtime()?, client(global)?);
-    runtime.block_on(require_level_of(&client, &priority))?;
     let before = runtime.block_on(client.list_priorities(v1::ListPrioritiesRequest { read: read_mode(false) }))?;
     let dropped = before.priorities.iter().find(|old| old.name == name).map(|old| dropped_settings(old, &priority));
     let request = v1::SetPriorityRequest { request_id: proto::request_id(), create, priority: Some(priority) };

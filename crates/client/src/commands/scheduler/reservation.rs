@@ -221,7 +221,6 @@ fn create(options: Create, global: &Global) -> Outcome {
         if request.start_unix_ms > 0 {
             request.start_unix_ms += ahead_ms(&client, &options.start).await?;
         }
-        require_level_of(&client, &request).await?;
         detailed(client.create_reservation(request)).await.map_err(by_options)
     })?;
     report(reply.reservation.unwrap_or_default(), global)

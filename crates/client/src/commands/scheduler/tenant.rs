@@ -13,7 +13,6 @@ use super::exceeding_jobs;
 use super::idle_policy::{self, IdleArgs};
 use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
@@ -176,7 +175,6 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     let lists = [&request.owners, &request.members, &request.default_for];
     let has_people = lists.iter().any(|list| list.is_some()) || request.direct_members.is_some();
     let whose = runtime()?.block_on(async {
-        require_level_of(&client, &request).await?;
         let reply =
             with_warnings(&client, async { detailed(client.set_tenant(request)).await.map_err(by_options) }).await?;
         exceeding_jobs::warn(&reply.exceeding);
@@ -400,7 +398,6 @@ pub(crate) fn uses(tenant: &v1::Tenant) -> String {
     match (tenant.used_gpus.is_empty(), tenant.used_cores) {
         (true, 0) => "-".to_owned(),
         (true, cores) => format!("{cores} cores"),
-        (false, _) if tenant.used_gpu_milli.is_empty() => by_type(&tenant.used_gpus),
         (false, _) => by_type(
             &tenant.used_gpu_milli.iter().map(|(slug, milli)| (slug.clone(), view::format_gpus(*milli))).collect(),
         ),

@@ -12,13 +12,9 @@ use super::object_key::path;
 use super::tenant_warnings;
 use crate::commands::access::offboard::NO_ROLE;
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::level;
 use crate::connect::unknown_users;
 use crate::exit::Failure;
 use crate::partitions::meets_constraint;
-
-/// From this feature level, a cluster returns its configuration.
-const SITE_LEVEL: u32 = 4;
 
 /// A failure is only a warning too, because the file may already be applied.
 pub(crate) async fn about_file(client: &Client, reply: &v1::ApplySiteReply) -> Vec<String> {
@@ -36,11 +32,11 @@ pub(crate) async fn with_warnings<T>(
     client: &Client,
     change: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    let read_site = async || client.get_site(v1::GetSiteRequest { read: read_mode(false) }).await.ok();
-    let before = if level(client).await? >= SITE_LEVEL { read_site().await } else { None };
+    let request = v1::GetSiteRequest { read: read_mode(false) };
+    let before = client.get_site(request).await;
     let result = change.await?;
-    if let Some(before) = before
-        && let Some(after) = read_site().await
+    if let Ok(before) = before
+        && let Ok(after) = client.get_site(request).await
         && let Ok(listed) = client.list_nodes(v1::ListNodesRequest::default()).await
     {
         let earlier = about_site(&before, &listed.nodes);

@@ -5,13 +5,12 @@ use proto::error::detailed;
 use proto::v1;
 
 use super::wait;
-use crate::connect::feature_level::needs_level;
 use crate::connect::follow::Follower;
 use crate::connect::user;
 use crate::exit::{FAILURE, Failure};
 use crate::job::checks;
 use crate::job::notices::Accepted;
-use crate::job::submission::{adapt_to_level, explain_refusal};
+use crate::job::submission::{add_umask_and_trace, explain_refusal};
 use crate::messages::accepted::print_warning;
 use crate::messages::pending_reason::plain;
 use crate::output::{self, Format};
@@ -28,10 +27,8 @@ pub(super) async fn run(follower: &Follower, args: DeployArgs, format: Format) -
             .advise("name a path that responds once the server can take requests, such as --ready /health"));
     }
     checks::complete(&job, &mut template)?;
-    super::check_level(client).await?;
-    needs_level(client, &[(wait, "--wait", 5)]).await?;
     job.resolve_with_cluster(client, &mut template).await?;
-    adapt_to_level(client, &mut template).await?;
+    add_umask_and_trace(&mut template);
 
     let spec = Some(options.into_spec(name.to_string(), template.clone()));
     let request = v1::DeployServiceRequest { request_id: proto::request_id(), user: user(), spec, starts_now: wait };

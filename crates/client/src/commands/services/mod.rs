@@ -12,10 +12,9 @@ use api_model::view;
 use proto::{Client, v1};
 use serde_json::json;
 
-use crate::connect::feature_level::level;
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime, user};
-use crate::exit::{CONFLICT, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::job::JobArgs;
 use crate::output::{self, Format};
@@ -79,22 +78,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn check_level(client: &Client) -> Result<(), Failure> {
-    require_level(client, "services", 4).await
-}
-
-async fn require_level(client: &Client, features: &str, needed: u32) -> Result<(), Failure> {
-    match level(client).await? {
-        level if level >= needed => Ok(()),
-        level => {
-            Err(Failure::new(CONFLICT, format!("{features} need feature level {needed}, the cluster uses {level}"))
-                .advise(format!("ask an admin to upgrade all replicas and run ares cluster level {needed}")))
-        }
-    }
-}
-
 async fn roll_back(client: &Client, name: &ServiceName, format: Format) -> Result<(), Failure> {
-    require_level(client, "rollbacks", 5).await?;
     let earlier = name.fetch(client, false).await?.previous_generation;
     let request = v1::RollbackServiceRequest { request_id: proto::request_id(), user: user(), name: name.to_string() };
     let service = view::Service::new(&client.rollback_service(request).await?.service.unwrap_or_default());

@@ -48,7 +48,6 @@ fn range(service: &view::Service) -> String {
 }
 
 pub(super) async fn list(client: &Client, format: Format) -> Result<(), Failure> {
-    super::check_level(client).await?;
     let reply = client.list_services(v1::ListServicesRequest::default()).await?;
     let has_failures = reply.services.iter().any(|service| service.deployment_failed);
     let rows = reply.services.iter().map(view::Service::new).map(|service| {

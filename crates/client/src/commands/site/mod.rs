@@ -22,7 +22,6 @@ use vocabulary::site::TENANTS;
 
 use super::scheduler::{exceeding_jobs, object_key, warnings};
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::describe;
 use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
@@ -77,9 +76,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Import(args) => return import::run(&args, global.output),
         Verb::Schema => println!("{:#}", schema::schema()),
         Verb::Export => {
-            let (client, runtime) = (client(&global)?, runtime()?);
-            runtime.block_on(require_level_of(&client, &v1::Site::default()))?;
-            let site = runtime.block_on(client.get_site(v1::GetSiteRequest { read: read_mode(false) }))?;
+            let client = client(&global)?;
+            let site = runtime()?.block_on(client.get_site(v1::GetSiteRequest { read: read_mode(false) }))?;
             let objects = export::objects(site);
             match global.output {
                 Format::Table => print!("{}", export::to_toml(&objects)),
@@ -94,10 +92,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
 fn apply(args: &FileArgs, dry_run: bool, global: &Global) -> Outcome {
     let source = Source::read(&args.file)?;
     let objects = file::parse(&source)?;
-    let site = request::build(&objects)
-        .map_err(|failure| locate(&source, &objects, failure, &|it| request::build(it).err()))?;
-    let (client, runtime) = (client(global)?, runtime()?);
-    runtime.block_on(require_level_of(&client, &site))?;
+    request::build(&objects).map_err(|failure| locate(&source, &objects, failure, &|it| request::build(it).err()))?;
+    let client = client(global)?;
+    let runtime = runtime()?;
     let send = |objects: &[Object], dry_run: bool| -> Result<v1::ApplySiteReply, Failure> {
         let site = Some(request::build(objects)?);
         let request = v1::ApplySiteRequest { request_id: proto::request_id(), site, prune: args.prune, dry_run };

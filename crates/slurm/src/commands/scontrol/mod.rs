@@ -254,7 +254,7 @@ async fn ids(
             let jobs = match (target, how) {
                 (Target::Job(job), _) => vec![job],
                 (Target::Tasks(some), Some((how, motive))) => some.steer(client, how, motive).await?.1,
-                (Target::Tasks(some), None) => some.jobs(client, "update").await?,
+                (Target::Tasks(some), None) => some.jobs(client).await?,
             };
             for job in jobs {
                 ids.push(job.resolve(client).await?);

@@ -171,7 +171,6 @@ pub(super) async fn set(
         trace_collector: None,
         uploads,
     };
-    cx.rpc.require_level_of(&request).await?;
     let reply = cx
         .rpc
         .change(call!(tenants, set_policy, request))

@@ -51,7 +51,6 @@ impl Resource for view::Priority {
             preempts: change.preempts,
             preemptible: change.preemptible,
         };
-        cx.rpc.require_level_of(&priority).await?;
         let request = v1::SetPriorityRequest { request_id: cx.request_id()?, create, priority: Some(priority) };
         cx.rpc.change(call!(tenants, set_priority, request)).await.map(drop)
     }

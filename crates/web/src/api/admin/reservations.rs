@@ -96,7 +96,6 @@ impl Resource for view::Reservation {
                 return Ok(());
             }
         }
-        cx.rpc.require_level_of(&request).await?;
         cx.rpc.change(call!(reservations, create_reservation, request)).await.map(drop).map_err(with_body_keys)
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use api_model::request::NeedsLevel;
 use api_model::view;
 use axum::response::NoContent;
 use proto::v1;
@@ -15,7 +14,7 @@ use crate::api::params::MAX_DURATION_MS;
 use crate::extract::{Context, JsonBody, Nullable, Params};
 use crate::problem::Problem;
 use crate::response::{Created, Json};
-use crate::rpc::{RpcClient, call, check_level};
+use crate::rpc::{RpcClient, call};
 
 /// Omitted fields are unchanged, or take their defaults in a new tenant.
 #[derive(Clone, Default, Deserialize, JsonSchema)]
@@ -75,19 +74,6 @@ pub(super) struct TenantChange {
     start_share_ppm: Nullable<u32>,
 }
 
-/// Programs send back what GET returned. So a field above the cluster's level is left out if it is empty.
-fn drop_empty_fields(request: &mut v1::SetTenantRequest, level: u32) {
-    if level < 6 {
-        request.direct_members.take_if(|users| users.list.is_none());
-        request.members_read.take_if(|is_on| !*is_on);
-    }
-    if level < 5 {
-        request.default_for.take_if(|users| users.names.is_empty());
-        request.limit_gpus_per_user.take_if(|limit| limit.value.is_none());
-        request.limit_jobs_per_user.take_if(|limit| limit.value.is_none());
-    }
-}
-
 impl Resource for view::Tenant {
     const SINGULAR: &str = "tenant";
     const PLURAL: &str = "tenants";
@@ -104,7 +90,7 @@ impl Resource for view::Tenant {
     }
 
     async fn set(cx: &Context, name: String, change: TenantChange, create: bool) -> Result<Self::Reply, Problem> {
-        let mut request = v1::SetTenantRequest {
+        let request = v1::SetTenantRequest {
             request_id: cx.request_id()?,
             name,
             create,
@@ -136,9 +122,6 @@ impl Resource for view::Tenant {
             start_within_ms: change.start_within_ms.0.map(Option::unwrap_or_default),
             start_share_ppm: change.start_share_ppm.0.flatten(),
         };
-        let level = cx.rpc.status().await?.level.max(1);
-        drop_empty_fields(&mut request, level);
-        check_level(request.level_requirements(), level)?;
         cx.rpc.change(call!(tenants, set_tenant, request)).await
     }
 }

@@ -129,7 +129,7 @@ pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Res
 
 /// Relates the cluster's clock to wall time, for attempts that have not ended.
 async fn clock(rpc: &RpcClient) -> Option<Clock> {
-    Clock::of(&rpc.status().await.ok()?)
+    rpc.status().await.ok().as_ref().map(Clock::of)
 }
 
 fn timed_view(job: &v1::Job, clock: Option<Clock>) -> view::Job {
@@ -240,11 +240,7 @@ async fn submit_request(cx: &Context, job: JobRequest, raw: &RawBody) -> Result<
     let mut job = job_spec(&cx.rpc, job, &raw.text).await?;
     job.explicit_options = explicit_options(&|field| raw.json.get(field).is_some());
     let header = |name: &str| cx.headers.get(name).and_then(|value| value.to_str().ok());
-    let mut traced = proto::trace::variables(header("traceparent"), header("tracestate"));
-    // Below level 2, a retry from another trace span would count as a different request.
-    if !traced.is_empty() && cx.rpc.status().await?.level < 2 {
-        traced.clear();
-    }
+    let traced = proto::trace::variables(header("traceparent"), header("tracestate"));
     proto::trace::pass_on(traced, &mut job);
     Ok(v1::SubmitJobRequest { request_id: cx.request_id()?, job: Some(Box::new(job)), user: cx.user.clone() })
 }
@@ -260,7 +256,6 @@ pub(crate) enum JobAction {
 
 impl JobAction {
     pub(crate) async fn apply(self, rpc: &RpcClient, request: v1::SteerJobRequest) -> Result<(), Problem> {
-        rpc.require_level_of(&request).await?;
         match self {
             Self::Cancel => {
                 let v1::SteerJobRequest { request_id, job_id, user, reason, as_operator: _ } = request;

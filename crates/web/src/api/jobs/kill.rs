@@ -41,7 +41,6 @@ async fn kill(
     ranges: Vec<v1::IndexRange>,
     reason: Option<String>,
 ) -> Result<Json<Killed>, Problem> {
-    cx.rpc.require_level(4, &["kill"]).await?;
     let request = v1::KillJobRequest {
         request_id: cx.request_id()?,
         job_id,
@@ -49,7 +48,6 @@ async fn kill(
         ranges,
         reason: reason.unwrap_or_default(),
     };
-    cx.rpc.require_level_of(&request).await?;
     let v1::KillJobReply { warning } = cx.rpc.change(call!(jobs, kill_job, request)).await?;
     Ok(Json(Killed { warning: (!warning.is_empty()).then_some(warning) }))
 }

@@ -59,8 +59,6 @@ impl Resubmission {
         first_id: Bytes,
         sent: &serde_json::Value,
     ) -> Result<Vec<v1::SubmitJobReply>, Problem> {
-        rpc.require_level_2(&["resubmit"]).await?;
-        rpc.require_level(6, self.resume.then_some("resume").as_slice()).await?;
         let (job_id, parts) = self.parts(rpc, &fetch::job(rpc, id).await?).await?;
         let mut submitted: Vec<v1::SubmitJobReply> = Vec::new();
         for (nth, ranges) in parts.into_iter().enumerate() {

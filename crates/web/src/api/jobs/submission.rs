@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use api_model::request::{Input, Items, JobRequest, NeedsLevel, downgrade, field_key, is_boolean_word, job_inputs};
+use api_model::request::{Input, Items, JobRequest, field_key, is_boolean_word, job_inputs};
 use job_runtime::variables::RANK_VARIABLES;
 use proto::{reason, v1};
 use serde::Deserialize;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::fetch;
 use crate::problem::{FieldError, Problem};
-use crate::rpc::{RpcClient, check_level};
+use crate::rpc::RpcClient;
 
 /// Converts a request that has passed schema validation. `body_text` is the body as it was sent.
 pub(crate) async fn job_spec(
@@ -26,11 +26,6 @@ pub(crate) async fn job_spec(
     let mut spec = request.into_spec();
     if let Some(body) = spec.body.as_mut() {
         body.inputs = expand_arrays(rpc, std::mem::take(&mut body.inputs)).await?;
-    }
-    if !spec.level_requirements().is_empty() {
-        let level = rpc.status().await?.level.max(1);
-        downgrade(&mut spec, level);
-        check_level(spec.level_requirements(), level)?;
     }
     validation.map(|()| spec)
 }
@@ -216,14 +211,6 @@ mod tests {
     fn spec(job: Value) -> Result<v1::JobSpec, Problem> {
         let request: JobRequest = serde_json::from_value(job).expect("it fits");
         validate(&request).map(|()| request.into_spec())
-    }
-
-    #[test]
-    fn fields_are_refused_below_their_feature_level() {
-        let job = spec(json!({ "anywhere": true, "nice": 1, "script": "true", "priority": 1 })).expect("it fits");
-        let refusal = check_level(job.level_requirements(), 1).expect_err("level 1 lacks them");
-        assert_eq!(refusal.detail, "script, nice, anywhere needs feature level 2, the cluster uses 1");
-        assert!(check_level(job.level_requirements(), 2).is_ok());
     }
 
     #[test]

@@ -185,11 +185,9 @@ pub(super) async fn cancel(
     JsonBody(tasks, _): JsonBody<SomeTasks>,
 ) -> Result<NoContent, Problem> {
     let ranges = parse_ranges(&tasks.indexes)?;
-    cx.rpc.require_level_2(&["cancel-tasks"]).await?;
     let (request_id, user) = (cx.request_id()?, cx.user.clone());
     let request =
         v1::CancelTasksRequest { request_id, array_job_id: id, ranges, user, reason: tasks.reason.unwrap_or_default() };
-    cx.rpc.require_level_of(&request).await?;
     cx.rpc.change(call!(jobs, cancel_tasks, request)).await?;
     Ok(NoContent)
 }

@@ -17,8 +17,8 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::call;
 
-/// Omitted fields are unchanged. A running job accepts only its time limit, priority, priority_class, nice, array_limit
-/// and, from feature level 3, name and labels.
+/// Omitted fields are unchanged. A running job accepts only its time limit, priority, priority_class, nice, array_limit,
+/// name and labels.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(transform = add_submission_fields)]

@@ -45,7 +45,6 @@ pub(super) async fn put(
     Params(params): Params<PutParams>,
     body: Body,
 ) -> Result<Json<UploadProgress>, Problem> {
-    cx.rpc.require_level(3, &["an upload"]).await?;
     let length = || cx.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
     let (size, offset) = (params.size.or_else(length).unwrap_or(0), params.offset);
     let mut request =

@@ -31,7 +31,7 @@ pub(super) struct Version {
 
 pub(super) async fn version(cx: Context) -> Result<Json<Version>, Problem> {
     let v1::StatusReply { version, level, known_level, .. } = cx.rpc.status().await?;
-    Ok(Json(Version { version, level: level.max(1), known_level }))
+    Ok(Json(Version { version, level, known_level }))
 }
 
 pub(super) async fn live() -> Result<Response, Problem> {

@@ -179,10 +179,6 @@ impl RankAgent {
             Code::InvalidArgument => Problem::invalid_field("path", message),
             // The file is there, or its name is impossible.
             Code::Internal if is_its_own => Problem::new(StatusCode::CONFLICT, reason::CONFLICT, detail),
-            Code::Unimplemented => {
-                let what = format!("the agent on node {} is too old to support this request", self.node);
-                Problem::new(StatusCode::CONFLICT, reason::LEVEL_TOO_OLD, what)
-            }
             _ => {
                 let what = format!("the agent on node {} is not responding: {message}", self.node);
                 Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::NODE_NOT_READY, what)

@@ -43,6 +43,5 @@ async fn remove(cx: Context, job_id: u64, path: String) -> Result<Json<RemovedFi
 
 /// Returns the warnings.
 pub(crate) async fn send(rpc: &RpcClient, request: v1::RemoveFilesRequest) -> Result<Vec<String>, Problem> {
-    rpc.require_level(6, &["removing files"]).await?;
     Ok(rpc.change(call!(jobs, remove_files, request)).await?.warnings)
 }

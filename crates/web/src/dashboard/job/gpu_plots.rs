@@ -61,7 +61,7 @@ async fn fetch(visit: &PageRequest<'_>, node: &RankAgent) -> Result<v1::GpuHisto
         v1::MeasureRequest { token: node.token, permit: node.permit.clone(), history: true, ..Default::default() };
     let reply = tokio::time::timeout(AGENT_TIMEOUT, node.call(client.measure(request))).await;
     let reply = reply.map_err(|_| "the agent did not respond in time")?.map_err(|problem| problem.detail.clone())?;
-    reply.into_inner().history.ok_or_else(|| "the agent is too old to record GPU history".to_owned())
+    Ok(reply.into_inner().history.unwrap_or_default())
 }
 
 fn duration_ms(history: &v1::GpuHistory) -> u64 {

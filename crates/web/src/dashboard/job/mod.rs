@@ -149,10 +149,7 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
     let why = why.filter(|why| !why.code.is_empty());
     let status = |rpc: RpcClient| async move { rpc.cluster().status(v1::StatusRequest {}).await };
     let status = visit.rpc.read(status).await?;
-    let ran = match (&job.result, Clock::of(&status)) {
-        (None, Some(clock)) => clock.ran(&job),
-        _ => Ran::of_ended(&job),
-    };
+    let ran = if job.result.is_some() { Ran::of_ended(&job) } else { Clock::of(&status).ran(&job) };
     let failures = failures(visit, &job).await?;
     let failed = crate::diagnosis::sweep::failed_count(&job);
     let is_grouped = failed > 0 && visit.has_part(GROUPS, failed);
@@ -181,7 +178,7 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         @if is_grouped || groups.is_some() { (layout::kept(GROUPS, failed, groups)) }
         (failures)
         (activity)
-        section.card { h2 { "Details" } (described(&job, ran)) }
+        section.card { h2 { "Details" } (described(&job)) }
         @if !job.parts.is_empty() { section.card { h2 { "Nodes" } (placement(&job)) } }
         @if !job.attempts.is_empty() { section.card { h2 { "Finished attempts" } (attempts(&job)) } }
     };
@@ -336,13 +333,13 @@ fn reasons(why: &v1::Why) -> Markup {
     }
 }
 
-fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
+fn described(job: &v1::Job) -> Markup {
     let spec = job.spec.clone().unwrap_or_default();
     let (shape, body) = (spec.shape.unwrap_or_default(), spec.body.unwrap_or_default());
     let code = |text: &str| html! { @if !text.is_empty() { code { (text) } } };
     let mut labels: Vec<String> = spec.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
     labels.sort_unstable();
-    let gpu_hours = view::gpu_ms(job, ran).filter(|ms| *ms > 0).map(|ms| ms as f64 / 3_600_000.0);
+    let gpu_hours = view::gpu_ms(job).filter(|ms| *ms > 0).map(|ms| ms as f64 / 3_600_000.0);
     facts([
         ("User", format::user(&job.user)),
         ("Tenant", html! { (spec.tenant) }),

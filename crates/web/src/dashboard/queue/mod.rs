@@ -92,7 +92,7 @@ pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let main = html! {
         (head(query))
         section.card aria-label="Jobs" {
-            @if !reply.jobs.is_empty() { (jobs("Matching jobs", reply.jobs.iter(), now, Clock::of(&status))) }
+            @if !reply.jobs.is_empty() { (jobs("Matching jobs", reply.jobs.iter(), now, Some(Clock::of(&status)))) }
             @else if !reply.next_page.is_empty() { p.soft { "No matching jobs found so far." } }
             @else if ended { p.soft { "No jobs match." } }
             @else { p.soft { "No waiting or running jobs match. " a href=(query.with("/queue", "all", "true")) { "Include finished jobs" } } }

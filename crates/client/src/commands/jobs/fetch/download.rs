@@ -223,7 +223,7 @@ impl PartialFile {
     fn finish(self, force: bool) -> Result<PathBuf, Failure> {
         let Self { path, temporary, left, bytes: _ } = self;
         let modified = UNIX_EPOCH + Duration::from_millis(left.modified_unix_ms);
-        let mode = left.mode.unwrap_or(if left.executable { 0o755 } else { 0o644 }) & PERMISSIONS;
+        let mode = left.mode() & PERMISSIONS;
         let file = temporary.as_file();
         let whole = file.set_modified(modified).and_then(|()| file.set_permissions(Permissions::from_mode(mode)));
         whole.map_err(|error| unwritten(&path, &error))?;
@@ -316,7 +316,12 @@ mod tests {
             request: Request<v1::FetchFilesRequest>,
         ) -> Result<Response<Self::FetchFilesStream>, Status> {
             let request = request.into_inner();
-            let head = |path: &'static str| v1::LeftFile { path: path.into(), size: 4, ..Default::default() };
+            let head = |path: &'static str| v1::LeftFile {
+                path: path.into(),
+                size: 4,
+                mode: Some(0o644),
+                ..Default::default()
+            };
             let begin = |path| v1::FilePiece { file: Some(head(path)), ..Default::default() };
             let data = |data: &'static str| v1::FilePiece { data: data.into(), ..Default::default() };
             let hole = |hole_bytes| v1::FilePiece { hole_bytes, ..Default::default() };
@@ -339,23 +344,19 @@ mod tests {
 
     #[tokio::test]
     async fn fetch_copies_a_whole_directory_and_discards_partial_files() {
-        let serve = async |knows_files: bool| {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap().to_string();
-            let files = knows_files.then(|| AgentFilesServer::new(Agent));
-            let server = tonic::transport::Server::builder().add_optional_service(files);
-            tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-            Source {
-                job_id: 17,
-                token: 7,
-                node: "gpu1".into(),
-                address,
-                permit: None,
-                shard: None,
-                removed_paths: Vec::new(),
-            }
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let server = tonic::transport::Server::builder().add_service(AgentFilesServer::new(Agent));
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        let source = Source {
+            job_id: 17,
+            token: 7,
+            node: "gpu1".into(),
+            address,
+            permit: None,
+            shard: None,
+            removed_paths: Vec::new(),
         };
-        let (source, older) = (serve(true).await, serve(false).await);
         let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::default());
         let to = tempfile::tempdir().unwrap();
         let fetch = async |source: &Source, path: &str| {
@@ -370,7 +371,6 @@ mod tests {
         assert_eq!(fs::read_dir(to.path()).unwrap().count(), 1, "nothing is left of half a file");
         fetch(&source, "sparse").await.unwrap();
         assert_eq!(fs::read(to.path().join("sparse")).unwrap(), b"\0\0x\0");
-        assert!(fetch(&older, "a").await.unwrap_err().advice.contains("upgrade and restart the agent"));
     }
 
     #[test]
@@ -402,7 +402,7 @@ mod tests {
         let path = dir.path().join("model.pt");
         let begin = |force| PartialFile::begin(left(), Path::new(""), dir.path(), force);
         fn left() -> v1::LeftFile {
-            v1::LeftFile { path: "model.pt".into(), executable: true, modified_unix_ms: 1_000, ..Default::default() }
+            v1::LeftFile { path: "model.pt".into(), mode: Some(0o755), modified_unix_ms: 1_000, ..Default::default() }
         }
         let mut first = begin(false).unwrap();
         first.temporary.write_all(b"new").unwrap();

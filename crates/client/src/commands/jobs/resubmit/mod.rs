@@ -14,7 +14,6 @@ use vocabulary::JobState;
 
 use crate::array::{MAX_RANGES, indexes, intersection, join};
 use crate::connect::calls::{known, read_mode, tasks_that_ended};
-use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
@@ -148,15 +147,6 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
     runtime()?.block_on(async {
         let found = ResolvedJobs::named(&client, &args.jobs, true).await?;
         found.refuse_home_array(&global)?;
-        needs_level(
-            &client,
-            &[
-                (true, "ares resubmit", 2),
-                (!overrides.is_empty(), "changing job options on resubmit", 3),
-                (args.resume, "--resume", 6),
-            ],
-        )
-        .await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         let (mut olds, mut code) = (Vec::new(), ExitCode::SUCCESS);
         let mut note = |failure: Failure| {

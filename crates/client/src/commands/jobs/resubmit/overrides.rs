@@ -13,7 +13,7 @@ use crate::submit::command_line::parse_options;
 use crate::submit::directives::{Directive, merged};
 use crate::submit::job_file::project;
 
-/// `resubmit` defines these itself, since older clusters support them too.
+/// `resubmit` defines these itself, since its request has fields for them.
 const OWN_OPTIONS: [&str; 2] = ["time-limit", "mem"];
 /// Options that would redefine the tasks, or that only concern files.
 const UNSUPPORTED: [&str; 4] = ["array", "each-line", "from-json", "file"];

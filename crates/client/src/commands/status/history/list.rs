@@ -94,13 +94,12 @@ pub fn run(wanted: &HistoryQuery, global: &Global) -> Outcome {
             // One job more than is shown tells whether there are more.
             request.limit = BULK_PAGE_SIZE.min(u32::try_from(left + 1).unwrap_or(u32::MAX));
             let reply = client.list_jobs(&request).await?;
-            let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
-            let mut jobs: Vec<v1::Job> = reply.jobs.into_iter().filter(|job| chosen.has(job)).collect();
+            let mut jobs: Vec<v1::Job> = reply.jobs.into_iter().filter(|job| chosen.names(job)).collect();
             let more = jobs.len() > left;
             jobs.truncate(left);
             left -= jobs.len();
             listed.add(&jobs)?;
-            if is_last || more {
+            if reply.next_page.is_empty() || more {
                 break more;
             }
             progress.now_and_then(|| format!("{} so far", counted(listed.all.jobs, "job")));

@@ -163,10 +163,9 @@ impl QueueQuery {
                 request.limit = PAGE_SIZE.min(self.limit.saturating_add(1).saturating_sub(jobs.len() as u32));
             }
             let reply = page(&request).await?;
-            let is_last = reply.next_page.is_empty() || self.chosen.ends_with(reply.jobs.last());
-            jobs.extend(reply.jobs.into_iter().filter(|job| self.chosen.has(job)));
+            jobs.extend(reply.jobs.into_iter().filter(|job| self.chosen.names(job)));
             request.page = reply.next_page;
-            if is_last || jobs.len() > self.limit as usize {
+            if request.page.is_empty() || jobs.len() > self.limit as usize {
                 break;
             }
         }
@@ -242,7 +241,7 @@ impl QueueListing {
             remarks.extend(list.chosen.count_as_name());
         } else if is_table && list.long {
             let mut used = Sum::default();
-            self.jobs.iter().for_each(|job| used.add(gpu_ms(job, self.ran(job))));
+            self.jobs.iter().for_each(|job| used.add(gpu_ms(job)));
             remarks.push(used.summary(self.more));
         }
         if self.more {
@@ -307,7 +306,7 @@ fn row(job: &v1::Job, ran: Option<Ran>, silent: &SilentNodes, long: bool) -> Row
     cells.extend([spec.priority.to_string(), state, job.attempt.to_string()]);
     match long {
         true => {
-            let hours = hours(gpu_ms(job, ran));
+            let hours = hours(gpu_ms(job));
             let (submitted, started) = (minute(job.submitted_unix_ms), ran.map(|ran| minute(ran.started_unix_ms)));
             cells.extend([gpus, hours, submitted, started.unwrap_or("-".to_owned()), run, ends(job, ran)]);
         }
@@ -332,11 +331,11 @@ mod tests {
     fn queue_columns_show_a_jobs_end_time_and_gpu_usage() {
         let shape = v1::Shape { nodes: 2, ranks_per_node: 1, gpus_per_rank: 4, ..Default::default() };
         let spec = v1::JobSpec { limit_ms: 3_600_000, shape: Some(shape), ..Default::default() };
-        let runs = v1::Job { token: 5, spec: Some(spec), ..Default::default() };
+        let runs = v1::Job { token: 5, held_gpu_ms: Some(14_400_000), spec: Some(spec), ..Default::default() };
         let ran = Some(Ran { started_unix_ms: 1_800_000_000_000, run_ms: 1_800_000 });
         assert_eq!(ends(&runs, ran), format!("by {}", minute(1_800_003_600_000)));
         assert_eq!(ends(&v1::Job { spec: None, ..runs.clone() }, ran), "-", "without a limit");
-        assert_eq!(hours(gpu_ms(&runs, ran)), "4.0");
+        assert_eq!(hours(gpu_ms(&runs)), "4.0");
         let failed = v1::Result { outcome: "FAILED".into(), ..Default::default() };
         let last = v1::Attempt {
             nodes: vec!["n1".into(), "n2".into()],
@@ -345,15 +344,15 @@ mod tests {
             ended_clock_ms: 3_601_000,
             ..Default::default()
         };
-        let job = v1::Job { token: 0, attempts: vec![last], ended_unix_ms: 9, ..runs };
+        let job = v1::Job { token: 0, held_gpu_ms: Some(0), attempts: vec![last], ended_unix_ms: 9, ..runs };
         assert_eq!(
-            (place_and_cause(&job, &failed).as_str(), gpu_ms(&job, ran)),
+            (place_and_cause(&job, &failed).as_str(), gpu_ms(&job)),
             ("n1,n2: rank 3 exited with 1", Some(28_800_000))
         );
         assert_eq!(ends(&job, ran), minute(9));
         let most =
             v1::Shape { nodes: 0, ranks_per_node: 1, gpus_per_rank: 8, most_gpus_per_rank: 32, ..Default::default() };
         let ranged = v1::Job { spec: Some(v1::JobSpec { shape: Some(most), ..Default::default() }), ..job };
-        assert_eq!((gpus(&ranged).as_str(), gpu_ms(&ranged, ran)), ("8..32", None));
+        assert_eq!((gpus(&ranged).as_str(), gpu_ms(&ranged)), ("8..32", None));
     }
 }

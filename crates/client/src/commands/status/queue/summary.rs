@@ -7,7 +7,7 @@ use proto::{Client, v1};
 
 use super::{QueueQuery, live};
 use crate::connect::calls::read_mode;
-use crate::exit::{CONFLICT, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::output::progress::Screen;
 use crate::output::{self, Format, Row};
 
@@ -26,7 +26,7 @@ pub(super) async fn show(
     }
     let filter = Some(list.chosen.filter.clone());
     let request = v1::SummarizeQueueRequest { read: read_mode(list.stale), by: by.to_owned(), filter };
-    let summary = fetch(client, &request).await?;
+    let summary = client.summarize_queue(&request).await?;
 
     let name_head = by.to_uppercase().replace('-', " ");
     let last_head = if view::grouping_has_limits(by) { "NEAREST LIMIT" } else { "GPUS FREE" };
@@ -38,7 +38,7 @@ pub(super) async fn show(
         };
         // Stale reads keep refreshes off the leader.
         let request = v1::SummarizeQueueRequest { read: read_mode(true), ..request };
-        let refresh = async |client: &Client| Ok(lines(&fetch(client, &request).await?));
+        let refresh = async |client: &Client| Ok(lines(&client.summarize_queue(&request).await?));
         return live::show(client, screen, lines(&summary), refresh).await;
     }
     let row = |group: &v1::QueueGroup| Row {
@@ -51,16 +51,6 @@ pub(super) async fn show(
         eprintln!("{}", total(&summary));
     }
     Ok(ExitCode::SUCCESS)
-}
-
-async fn fetch(client: &Client, request: &v1::SummarizeQueueRequest) -> Result<v1::QueueSummary, Failure> {
-    client.summarize_queue(request).await.map_err(|error| match error {
-        proto::Error::Refused { code: tonic::Code::Unimplemented, .. } => {
-            Failure::new(CONFLICT, "--by needs replicas of release 0.6.0 or later")
-                .advise("omit it, or ask an admin to upgrade the replicas")
-        }
-        error => error.into(),
-    })
 }
 
 fn cells(group: &v1::QueueGroup) -> Vec<String> {

@@ -9,7 +9,6 @@ use serde_json::Value;
 use super::usage::hours;
 use super::{Days, RenderedReport, from_to, sheet_of, texts};
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime};
 use crate::exit::Outcome;
 use crate::global::Global;
@@ -38,10 +37,9 @@ const KEYS: [&str; 8] = [
 
 pub fn run(args: Args, global: &Global) -> Outcome {
     let (since_unix_ms, until_unix_ms) = args.days.span()?;
-    let (client, runtime) = (client(global)?, runtime()?);
-    runtime.block_on(needs_level(&client, &[(true, "ares report efficiency", 3)]))?;
+    let client = client(global)?;
     let request = v1::GetEfficiencyRequest { read: read_mode(false), since_unix_ms, until_unix_ms };
-    let reply = runtime.block_on(client.get_efficiency(request))?;
+    let reply = runtime()?.block_on(client.get_efficiency(request))?;
     let report = view::EfficiencyReport::new(&reply);
     let is_table = global.requested_format == RequestedFormat::Table;
     if is_table && !args.daily && !report.rows.is_empty() {

@@ -7,7 +7,6 @@ use proto::v1;
 
 use super::{Days, PARTIAL, RenderedReport, from_to, texts};
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime, shown_user};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
@@ -61,7 +60,6 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     };
     let client = client(global)?;
     let report = runtime()?.block_on(async {
-        needs_level(&client, &[(true, "ares report usage", 2)]).await?;
         if args.me {
             request.user = shown_user(&client).await?;
         }

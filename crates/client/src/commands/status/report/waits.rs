@@ -7,9 +7,8 @@ use proto::v1;
 
 use super::{Days, RenderedReport, from_to, sheet_of, texts};
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime};
-use crate::exit::{Failure, Outcome};
+use crate::exit::Outcome;
 use crate::global::Global;
 use crate::output::{self, RequestedFormat, Row};
 use crate::values::{duration_ms, percent};
@@ -54,10 +53,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         within_ms: args.within.map_or(Ok(0), |text| duration_ms("--within", &text))?,
     };
     let client = client(global)?;
-    let report = runtime()?.block_on(async {
-        needs_level(&client, &[(true, "ares report waits", 2)]).await?;
-        Ok::<_, Failure>(client.get_service(request).await?)
-    })?;
+    let report = runtime()?.block_on(client.get_service(request))?;
     let rows: Vec<Row> = report.tenants.iter().map(row).collect();
     RenderedReport {
         document: view::to_json(view::ServiceReport::new(&report)),
