@@ -1,7 +1,9 @@
 //! `ares`: the replica, the agent and the client in one binary. This file parses the command line, and `commands` dispatches
 //! it to the `client` and `slurm` crates or to `daemon`. Without the feature `daemons` the binary is the client alone.
 
-// Replaces the standard print macros.
+// The client's print macros replace the standard ones, which escape nothing.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 #[macro_use]
 extern crate client;
 
@@ -23,7 +25,7 @@ use clap::{Args, FromArgMatches, Parser};
 use client::connect;
 use client::exit::{self, Failure};
 use client::global::Global;
-use client::output::{RequestedFormat, logging};
+use client::output::{self, RequestedFormat, logging};
 use client::process::signals;
 use client::submit::job_file;
 
@@ -106,7 +108,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) if matches!(error.kind(), DisplayHelp | DisplayHelpOnMissingArgumentOrSubcommand) => {
             if let Some(text) = short_help::for_line(&given.words) {
-                print!("{text}");
+                output::data(&text);
                 return ExitCode::SUCCESS;
             }
             help::with_groups(less_common::hidden()).try_get_matches_from(&given.words).err().unwrap_or(error).exit()
@@ -120,10 +122,14 @@ fn main() -> ExitCode {
                 return failure.report();
             }
             let error = suggestions::plain_usage(error, &args);
-            if error.use_stderr() && exit::reports_json() {
+            if !error.use_stderr() {
+                error.exit();
+            }
+            if exit::reports_json() {
                 return Failure::usage(exit::in_one_line(&error)).report();
             }
-            error.exit()
+            error.to_string().lines().for_each(|line| eprintln!("{line}"));
+            return ExitCode::from(exit::USAGE);
         }
     };
     exit::report_as_json(matches!(cli.global.requested_format, RequestedFormat::Json | RequestedFormat::Jsonl));

@@ -93,7 +93,7 @@ fn show(global: &Global, keys: &[Key]) -> Result<(), Failure> {
     let rows: Vec<Row> = keys.iter().copied().map(row).collect();
     match (global.output, keys) {
         // The value alone, for scripts.
-        (Format::Table, [_]) => rows.iter().for_each(|row| println!("{}", row.name)),
+        (Format::Table, [_]) => rows.iter().for_each(|row| output::data_line(&row.name)),
         _ => output::rows(global.output, &["KEY", "VALUE", "FROM"], rows),
     }
     Ok(())

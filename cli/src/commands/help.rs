@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use client::exit::{Failure, Outcome};
+use client::output;
 use client::submit::job_file::schema::schema;
 
 use super::help_topics::{ENVIRONMENT, EXIT_CODES, SCRIPTING};
@@ -38,11 +39,11 @@ pub struct Args {
 
 pub fn run(args: Args) -> Outcome {
     match args.topic.first().map(String::as_str) {
-        Some("scripting") => print!("{SCRIPTING}"),
-        Some("exit-codes") => print!("{EXIT_CODES}"),
-        Some("environment") => print!("{ENVIRONMENT}"),
-        Some("job-schema") => println!("{:#}", schema()),
-        _ => print!("{}", of_command(&args.topic)?),
+        Some("scripting") => output::data(SCRIPTING),
+        Some("exit-codes") => output::data(EXIT_CODES),
+        Some("environment") => output::data(ENVIRONMENT),
+        Some("job-schema") => output::data_line(format!("{:#}", schema())),
+        _ => output::data(&of_command(&args.topic)?),
     }
     Ok(ExitCode::SUCCESS)
 }

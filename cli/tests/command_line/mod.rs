@@ -4,6 +4,7 @@ mod accuracy;
 mod completion;
 mod docs;
 mod errors;
+mod escaping;
 mod exit_codes;
 mod interrupts;
 mod offline_errors;

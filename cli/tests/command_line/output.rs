@@ -51,7 +51,7 @@ fn control_characters_in_job_file_names_are_escaped_on_a_terminal() {
     let copy = ["fetch", &job, "out", "--to", to.to_str().expect("UTF-8")];
     shows(&copy, escaped, 0);
     std::fs::write(to.join("out").join(name), "edited").expect("a file");
-    shows(&copy, r"a\u{1b}[1m\u{9b}b already exists", 5);
+    shows(&copy, r"a\u001b[1m\u009bb already exists", 5);
     shows(&["fetch", &job, "-o", "name"], escaped, 0);
     shows(&["fetch", &job, "-o", "json"], escaped, 0);
     shows(&["get", &format!("/jobs/{job}")], escaped, 0);

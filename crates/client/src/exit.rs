@@ -140,8 +140,8 @@ impl Failure {
             text.push_str(&format!(" {}{}", sentence(advice), end(advice)));
         }
         eprintln!("{text}");
-        if !self.excerpt.is_empty() {
-            eprintln!("{}", self.excerpt);
+        for line in self.excerpt.lines() {
+            eprintln!("{line}");
         }
         ExitCode::from(self.code)
     }

@@ -3,28 +3,32 @@
 //! `commands` has the commands by subject, and no other module imports it. A submission passes through `submit` (scripts
 //! and job files), `job` (options) and `lint` (likely mistakes). `connect` calls the replicas, and `agents` the agents.
 
-/// Shadows the standard macro, which panics if stderr is a closed pipe: messages there must not end a command.
-#[macro_export]
-macro_rules! eprintln {
-    ($($arg:tt)*) => {{
-        use std::io::Write as _;
-        $crate::output::clear();
-        let _ = writeln!(std::io::stderr(), $($arg)*);
-    }};
-}
+// The standard macros escape nothing, and panic on a closed pipe or a full disk.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
 
-/// Shadow the standard macros, which panic if stdout takes nothing, as on a full disk. On a terminal these
-/// escape control characters.
+/// Shadows the standard macro. Prints exactly one line: see [`output`].
 #[macro_export]
 macro_rules! println {
-    ($($arg:tt)*) => {
-        $crate::output::text(&format!("{}\n", format_args!($($arg)*)))
+    () => {
+        $crate::output::line("")
+    };
+    ($($arg:tt)+) => {
+        $crate::output::line(&std::fmt::format(format_args!($($arg)+)))
     };
 }
+
+/// Like `println!`, for stderr.
+#[macro_export]
+macro_rules! eprintln {
+    ($($arg:tt)+) => {
+        $crate::output::message(&std::fmt::format(format_args!($($arg)+)))
+    };
+}
+
 #[macro_export]
 macro_rules! print {
     ($($arg:tt)*) => {
-        $crate::output::text(&std::fmt::format(format_args!($($arg)*)))
+        $crate::output::data(&std::fmt::format(format_args!($($arg)*)))
     };
 }
 

@@ -2,6 +2,7 @@
 
 use client::connect::gate::explain_failure;
 use client::exit::{FAILURE, Failure, TIMED_OUT, UNAVAILABLE, USAGE};
+use client::output::visible;
 use proto::reason;
 
 const NO_CONTACT: &str = "Unable to contact slurm controller (connect failure)";
@@ -52,14 +53,23 @@ impl SlurmError {
         Self { text: format!("{what}: {}", self.text), ..self }
     }
 
+    /// Adds a second line.
+    pub fn with_line(self, more: String) -> Self {
+        Self { more, ..self }
+    }
+
+    pub fn report(&self, program: &str) {
+        self.lines(program).lines().for_each(|line| eprintln!("{line}"));
+    }
+
     pub fn lines(&self, program: &str) -> String {
         let begin = match self.begin {
             ErrorPrefix::Error => format!("{program}: error: "),
             ErrorPrefix::Name => format!("{program}: "),
             ErrorPrefix::Nothing => String::new(),
         };
-        let more = if self.more.is_empty() { String::new() } else { format!("\n{}", self.more) };
-        format!("{begin}{}{more}", self.text)
+        let more = if self.more.is_empty() { String::new() } else { format!("\n{}", visible(&self.more)) };
+        format!("{begin}{}{more}", visible(&self.text))
     }
 }
 
@@ -79,9 +89,8 @@ impl From<Failure> for SlurmError {
 
 impl From<SlurmError> for Failure {
     fn from(error: SlurmError) -> Self {
-        // The further lines of getopt are about sbatch's help.
-        let first_line = error.text.lines().next().unwrap_or_default();
-        let message = error.more.strip_prefix(OWN_PREFIX).unwrap_or(first_line);
+        // The second line of getopt is about sbatch's help.
+        let message = error.more.strip_prefix(OWN_PREFIX).unwrap_or(&error.text);
         Self { reason: error.reason, ..Self::new(error.code, message) }
     }
 }

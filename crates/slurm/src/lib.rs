@@ -1,19 +1,11 @@
 //! Slurm's commands (sbatch, srun, squeue and others) on top of the `client` crate. `ares` acts as one of them when it is
 //! called through a link of that name.
 
-// Replaces the standard print macros.
+// The client's print macros replace the standard ones, which escape nothing.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 #[macro_use]
 extern crate client;
-
-/// Writes each line in one call, because srun shares standard error with its daemons and tasks.
-macro_rules! eprintln {
-    ($($arg:tt)*) => {{
-        ::client::output::clear();
-        let mut line = std::fmt::format(format_args!($($arg)*));
-        line.push('\n');
-        let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
-    }};
-}
 
 mod commands;
 mod container;

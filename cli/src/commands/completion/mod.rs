@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use client::exit::Outcome;
 use client::global::Global;
+use client::output;
 
 use super::less_common;
 use candidates::Candidates;
@@ -35,14 +36,14 @@ enum Shell {
 }
 
 pub fn run(args: Args) -> Outcome {
-    print!(
+    output::data(&format!(
         "{}",
         match args.shell {
             Shell::Bash => include_str!("ares.bash"),
             Shell::Zsh => include_str!("ares.zsh"),
             Shell::Fish => include_str!("ares.fish"),
         }
-    );
+    ));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -78,6 +79,8 @@ pub fn complete(args: CompleteArgs, global: &Global) -> Outcome {
 fn print(words: &[(String, String)], prefix: &str, typed: &str) {
     let begun =
         words.iter().map(|(word, help)| (format!("{prefix}{word}"), help)).filter(|(word, _)| word.starts_with(typed));
-    let lines: String = begun.map(|(word, help)| format!("{word}\t{}\n", help.replace(['\t', '\n'], " "))).collect();
-    print!("{lines}");
+    // The shell shows both on the terminal.
+    let lines: String =
+        begun.map(|(word, help)| format!("{}\t{}\n", output::visible(&word), output::visible(help))).collect();
+    output::data(&lines);
 }

@@ -20,9 +20,10 @@ pub(super) fn run(seed: u64, global: &Global) -> Outcome {
     }
     output::rows(format, &HEADERS, rows);
     if format == Format::Table {
-        println!("\nBUSY, IDLE, LOST and FREE are GPU hours. The workload is synthetic (seed {seed}) and assumes:");
+        println!();
+        println!("BUSY, IDLE, LOST and FREE are GPU hours. The workload is synthetic (seed {seed}) and assumes:");
         for assumption in lab::assumptions() {
-            println!("- {}", output::wrapped(&assumption, 98).join("\n  "));
+            output::data_line(format!("- {}", output::wrapped(&assumption, 98).join("\n  ")));
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -21,7 +21,7 @@ use client::connect::local_replica::{data_dir, list_setting, setting};
 use client::connect::runtime;
 use client::exit::{FAILURE, Failure, Outcome};
 use client::global::Global;
-use client::output::{self, Format, visible};
+use client::output::{self, Format};
 use gpu_agent::agent::containers::{self, EngineStatus, subprocess};
 use job_runtime::atomic_file::PRIVATE_MODE;
 use serde::Serialize;
@@ -183,8 +183,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
         Format::Table => {
             for (name, Finding { status, detail, fix }) in &findings {
-                println!("{:<8} {name:<19} {}", format!("{status:?}").to_lowercase(), visible(detail));
-                fix.iter().for_each(|fix| println!("{:<28} Fix: {}", "", visible(fix)));
+                println!("{:<8} {name:<19} {detail}", format!("{status:?}").to_lowercase());
+                fix.iter().for_each(|fix| println!("{:<28} Fix: {fix}", ""));
             }
         }
     }

@@ -139,7 +139,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         _ if commands.is_empty() => {}
         _ => {
             eprintln!("To add a node, run this on it within an hour. A line works once; --invitations N prints more.");
-            println!("{}", commands.join("\n"));
+            commands.iter().for_each(|command| println!("{command}"));
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -3,7 +3,6 @@
 use std::process::Command;
 
 use client::exit::Failure;
-use client::output::visible;
 use gpu_agent::ipc::record::User;
 use serde_json::Value;
 use vocabulary::NodeState;
@@ -18,7 +17,7 @@ pub fn submit(name: &str, user: &User) -> Result<(), Failure> {
     let nodes: Vec<Value> = query(ares(None).arg("nodes"))?;
     let node = nodes.into_iter().find(|node| node["name"] == name).unwrap_or_default();
     if node["state"] == NodeState::Out.name() {
-        eprintln!("{name} takes no jobs: {}.", visible(node["reason"].as_str().unwrap_or_default()));
+        eprintln!("{name} takes no jobs: {}.", node["reason"].as_str().unwrap_or_default());
     }
     if node["state"] == NodeState::Out.name() || node["cores_free"] != node["cores"] {
         // The job might wait for days.

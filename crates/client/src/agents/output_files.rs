@@ -20,7 +20,6 @@ use super::source::{OutputSelector, Source, in_time};
 use crate::connect::follow::Follower;
 use crate::exit::{Failure, NOT_FOUND};
 use crate::messages::output_files::{count, file_patterns};
-use crate::output::visible;
 
 /// How often a followed file is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -129,7 +128,7 @@ pub async fn copy_with_file(
     let node = source.node.clone();
     let task = which.task.map(|task| format!("{task}: ")).unwrap_or_default();
     let mut notes = Vec::from_iter(err.map(|path| format!("Its stderr is in {path} on {node}.")));
-    let tell = |notes: &mut Vec<String>| notes.drain(..).for_each(|note| eprintln!("{task}{}", visible(&note)));
+    let tell = |notes: &mut Vec<String>| notes.drain(..).for_each(|note| eprintln!("{task}{note}"));
     // A note is most visible after the output, but followed output may continue for days.
     if follows {
         tell(&mut notes);
@@ -163,7 +162,7 @@ pub async fn copy_with_file(
             let what = if count(files) == 2 { "stdout" } else { "output" };
             if printed.unread.borrow_mut().insert(path.clone()) {
                 let message = format!("{task}its {what} is in {path} on {node}, and cannot be read here: {why}.");
-                eprintln!("ares: {}", visible(&message));
+                eprintln!("ares: {message}");
             }
         }
     }

@@ -54,7 +54,7 @@ impl Printer {
         while self.is_own && self.is_at_begin && !bytes.is_empty() {
             match bytes.iter().position(|byte| *byte == b'\n').filter(|_| bytes.starts_with(OF_FILES)) {
                 Some(end) => {
-                    eprintln!("{}", output::visible(&String::from_utf8_lossy(&bytes[..end])));
+                    eprintln!("{}", String::from_utf8_lossy(&bytes[..end]));
                     bytes = &bytes[end + 1..];
                 }
                 None => self.is_at_begin = false,

@@ -232,7 +232,7 @@ fn print_fail(counterexample: &Counterexample, format: Format) {
     match format {
         Format::Json | Format::Jsonl => output::json(&json!({ "verdict": "FAIL", "counterexample": counterexample })),
         Format::Name => println!("FAIL"),
-        Format::Table => println!("FAIL: {counterexample}"),
+        Format::Table => format!("FAIL: {counterexample}").lines().for_each(|line| println!("{line}")),
     }
 }
 

@@ -134,7 +134,7 @@ pub fn describe(body: &v1::Body) -> String {
         _ if body.upload.is_some() => "It starts in the uploaded copy.".to_owned(),
         _ if !body.inputs.is_empty() => "It starts in a new directory with its inputs.".to_owned(),
         "" => "It starts in an empty directory; see ares init.".to_owned(),
-        cwd => format!("It starts in {}.", crate::output::visible(cwd)),
+        cwd => format!("It starts in {cwd}."),
     }
 }
 

@@ -14,7 +14,7 @@ pub fn is_blocked(why: &v1::Why) -> bool {
 pub fn status(job_id: u64, why: Option<&v1::Why>) -> String {
     match why.filter(|why| is_blocked(why)) {
         Some(why) => {
-            let reason = crate::output::visible(&super::why::reason(why));
+            let reason = super::why::reason(why);
             format!("Pending: {}. For details: ares why {job_id}", reason.trim_end_matches('.'))
         }
         None => format!("Follow its output: ares logs -f {job_id}"),

@@ -15,7 +15,7 @@ pub fn report_job_end(job: &v1::Job) {
     let what = if job.array.is_some() { "Array" } else { "Job" };
     eprintln!("{what} {} {end}.", job.id);
     for note in job.notes.iter().filter(|note| note.action == v1::JobNote::CANCEL) {
-        eprintln!("Note: {}", crate::output::visible(&note.text));
+        eprintln!("Note: {}", note.text);
     }
     more.iter().for_each(|line| eprintln!("{line}"));
 }

@@ -7,7 +7,6 @@ use proto::{Client, v1};
 
 use super::why::row;
 use crate::output::humanize::{span, to_come};
-use crate::output::visible;
 
 /// `why` also answers without a leader, and only a leader asks partners.
 const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +37,7 @@ pub fn lines(estimates: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String>
         };
         let reason =
             if estimates.is_lent && !start.reason.is_empty() { format!("; {}", start.reason) } else { String::new() };
-        row(head, &visible(&format!("{}: {estimate}{reason}", start.cluster)))
+        row(head, &format!("{}: {estimate}{reason}", start.cluster))
     };
     let would_take = |start: &v1::StartElsewhere| start.latest_ms.is_some() && start.no_guests.is_empty();
     let rule = match estimates.may_leave {

@@ -58,7 +58,7 @@ pub(super) fn reason(why: &v1::Why) -> String {
 
 /// A line of a table of facts.
 pub fn row(name: &str, value: &str) -> String {
-    format!("{name:<10} {}", output::visible(value))
+    format!("{name:<10} {value}")
 }
 
 /// `code`: what the job waits for. A job with GPUs may also hold the cores, the memory or the devices that it lacks.

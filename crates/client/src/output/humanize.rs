@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use super::escape::is_control;
 use crate::output;
 use crate::values::here;
 
@@ -9,14 +10,14 @@ pub use api_model::view::spelled;
 /// Words quoted for a shell. Control characters are escaped, so that a terminal shows them and does not interpret them.
 pub fn quoted<'a>(words: impl IntoIterator<Item = &'a (impl AsRef<str> + ?Sized + 'a)>) -> String {
     let one = |word: &str| {
-        if !word.contains(char::is_control) {
+        if !word.contains(is_control) {
             return shlex::try_quote(word).map(String::from).unwrap_or_default();
         }
         let written = word.chars().map(|c| match c {
             '\n' => "\\n".to_owned(),
             '\t' => "\\t".to_owned(),
             '\'' | '\\' => format!("\\{c}"),
-            c if c.is_control() => format!("\\u{:04x}", u32::from(c)),
+            c if is_control(c) => format!("\\u{:04x}", u32::from(c)),
             c => c.to_string(),
         });
         format!("$'{}'", written.collect::<String>())

@@ -10,9 +10,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use tracing::{Level, Metadata};
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
+use tracing_subscriber::fmt::{FormatFields, MakeWriter};
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
 
@@ -68,7 +70,7 @@ pub fn start(filter: &str, daemon: bool) -> FlushGuard {
     let (filter, chosen) = reload::Layer::new(parsed(filter, daemon));
     let _ = FILTER.set(chosen);
     let filtered = tracing_subscriber::registry().with(filter);
-    let lines = tracing_subscriber::fmt::layer().with_writer(writer);
+    let lines = tracing_subscriber::fmt::layer().fmt_fields(EscapedFields).with_writer(writer);
     let done = if to_journal {
         filtered.with(lines.without_time().with_ansi(false)).try_init()
     } else if io::stderr().is_terminal() {
@@ -80,6 +82,17 @@ pub fn start(filter: &str, daemon: bool) -> FlushGuard {
         eprintln!("ares: cannot set up logging: {error}");
     }
     written
+}
+
+/// Keeps a record on one line of text. The library escapes only some characters, and only in the message.
+struct EscapedFields;
+
+impl<'a> FormatFields<'a> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'a>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&super::visible(&text))
+    }
 }
 
 /// Whether stderr goes to systemd's journal, which names the stream by its device and inode.
@@ -247,6 +260,22 @@ mod tests {
         let lines: Vec<&str> = log.lines().collect();
         assert!(lines[0].starts_with("<4> WARN ") && lines[0].ends_with(": it is hot gpu=3"), "{log}");
         assert!(lines[1].starts_with("<6> INFO ") && lines.len() == 2, "{log}");
+    }
+
+    #[test]
+    fn a_text_record_has_no_control_character_in_its_message_fields_or_span() {
+        let reader = Reader::default();
+        let (lines, written) = Lines::to(reader.clone());
+        let layer = tracing_subscriber::fmt::layer().fmt_fields(EscapedFields).with_writer(Journal(lines));
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer.with_ansi(false)), || {
+            let name = "a\x1b[9m\r\x07\u{9b}\u{202e}\n<0>forged";
+            let _span = tracing::info_span!("job", %name).entered();
+            tracing::info!(%name, "{name} has started");
+        });
+        drop(written);
+        let log = String::from_utf8(reader.0.lock().expect("no panic").clone()).expect("text");
+        assert!(!log.trim_end().contains(super::super::escape::is_control), "{log:?}");
+        assert_eq!(log.matches("forged").count(), 3, "{log}");
     }
 
     #[test]

@@ -1,15 +1,26 @@
 //! Data goes to stdout in the chosen format; everything else goes to stderr.
+//!
+//! Users' text is escaped here, and not by callers:
+//!
+//! | Text | Print it with | Escaped |
+//! |---|---|---|
+//! | A line for people | `println!`, `eprintln!`, [`table`] | always, also its newlines |
+//! | Data for programs, and help | [`data`], [`data_line`], [`json`] | on a terminal, except newlines and tabs |
+//! | A job's output | [`raw`], [`while_read`] | never |
 
+mod escape;
 pub mod humanize;
 pub mod logging;
 pub mod progress;
 pub(crate) mod spreadsheet;
 
+use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use api_model::view::time;
 use comfy_table::{ContentArrangement, Table, presets};
+pub use escape::visible;
 use serde_json::Value;
 
 use crate::exit::{Failure, IO_ERROR};
@@ -76,7 +87,7 @@ pub enum Format {
 
 /// One JSON document, pretty on a terminal.
 pub fn json(value: &Value) {
-    println!("{}", document(value));
+    data_line(document(value));
 }
 
 /// The text of that document.
@@ -93,8 +104,8 @@ pub fn document(value: &Value) -> String {
 pub fn rows(format: Format, heads: &[&str], rows: Vec<Row>) {
     match format {
         Format::Json => json(&Value::Array(rows.into_iter().map(|row| row.json).collect())),
-        Format::Jsonl => rows.iter().for_each(|row| println!("{}", row.json)),
-        Format::Name => rows.iter().for_each(|row| println!("{}", row.name)),
+        Format::Jsonl => rows.iter().for_each(|row| data_line(&row.json)),
+        Format::Name => rows.iter().for_each(|row| data_line(&row.name)),
         Format::Table => table(heads, rows.into_iter().map(|row| row.cells)),
     }
 }
@@ -107,7 +118,8 @@ pub struct Row {
 }
 
 pub fn table(heads: &[&str], rows: impl Iterator<Item = Vec<String>>) {
-    println!("{}", lines(heads, rows).join("\n"));
+    let text: String = lines(heads, rows).iter().map(|line| visible(line) + "\n").collect();
+    raw(text.as_bytes());
 }
 
 /// The lines of a table, its head first.
@@ -168,15 +180,49 @@ pub fn wrapped(text: &str, room: usize) -> Vec<String> {
     lines
 }
 
-/// Writes text to stdout, for `println!` and `print!`. A terminal gets no control characters but newlines and tabs. They
-/// are escaped as in JSON, so that documents stay valid. Files and pipes get the text unchanged.
-pub fn text(text: &str) {
-    let is_unsafe = |c: char| c.is_control() && c != '\n' && c != '\t';
-    if !text.contains(is_unsafe) || !std::io::stdout().is_terminal() {
-        return raw(text.as_bytes());
-    }
-    let escape = |c: char| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
-    raw(text.chars().map(escape).collect::<String>().as_bytes());
+/// Writes one escaped line to stdout, for `println!`. A pipe gets it escaped too, since `grep` and `tail` lead to a terminal.
+pub fn line(text: &str) {
+    raw((visible(text) + "\n").as_bytes());
+}
+
+/// Like [`line()`], but leaves the cursor behind the text.
+pub fn prompt(text: &str) {
+    raw(visible(text).as_bytes());
+}
+
+/// Writes one escaped line to stderr, for `eprintln!`.
+pub fn message(text: &str) {
+    write_message(&(visible(text) + "\n"));
+}
+
+/// The same on a terminal in raw mode, where a job's output may have left the cursor anywhere.
+pub fn message_in_raw_mode(text: &str) {
+    write_message(&format!("\r\n{}\r\n", visible(text)));
+}
+
+/// Uses one call, because srun shares stderr with its daemons and tasks. A closed pipe there must not end a command.
+fn write_message(text: &str) {
+    clear();
+    let _ = std::io::stderr().write_all(text.as_bytes());
+}
+
+/// Writes text to stdout. Files and pipes get it unchanged.
+pub fn data(text: &str) {
+    raw(for_stdout(text).as_bytes());
+}
+
+/// Like [`data`], with a newline.
+pub fn data_line(text: impl Display) {
+    data(&format!("{text}\n"));
+}
+
+/// Like [`data_line`], for a command that goes on without a reader.
+pub fn try_data_line(text: impl Display) -> std::io::Result<()> {
+    while_read(for_stdout(&format!("{text}\n")).as_bytes())
+}
+
+fn for_stdout(data: &str) -> String {
+    if std::io::stdout().is_terminal() { escape::visible_lines(data) } else { data.to_owned() }
 }
 
 /// Writes bytes to stdout at once, unchanged. A closed pipe ends the program quietly, as in
@@ -205,7 +251,7 @@ pub fn while_read(bytes: &[u8]) -> std::io::Result<()> {
 }
 
 /// Writes a line to a terminal's last row, which the next message replaces.
-pub fn replace(line: &str) {
+fn replace(line: &str) {
     let _ = write!(std::io::stderr(), "\r{line}{TO_END}");
     HAS_LINE.store(true, Ordering::Relaxed);
 }
@@ -222,12 +268,6 @@ pub fn greet(lines: &str) {
     if let Err(error) = while_read(format!("{lines}\n").as_bytes()) {
         tracing::warn!(%error, lines, "cannot write these lines to stdout");
     }
-}
-
-/// Users' text with control characters escaped, so that a terminal does not interpret them.
-pub fn visible(text: &str) -> String {
-    let one = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
-    if text.contains(char::is_control) { text.chars().map(one).collect() } else { text.to_owned() }
 }
 
 /// A duration for users, such as `3m12s`.
@@ -279,6 +319,6 @@ mod tests {
     #[test]
     fn newlines_and_control_characters_in_cells_do_not_break_the_table() {
         assert_eq!(fitted(vec![vec!["a\nb".to_owned(), "c".to_owned()]], None), ["a b  c"]);
-        assert_eq!(fitted(vec![vec!["a\u{1b}[2J".to_owned()]], None), ["a\\u{1b}[2J"]);
+        assert_eq!(fitted(vec![vec!["a\u{1b}[2J".to_owned()]], None), ["a\\u001b[2J"]);
     }
 }

@@ -32,7 +32,7 @@ impl InterruptMessage {
     }
 
     pub fn change(&mut self, line: &str) {
-        LINE.store(Box::into_raw(Box::new(format!("{line}\n"))), Ordering::Release);
+        LINE.store(Box::into_raw(Box::new(crate::output::visible(line) + "\n")), Ordering::Release);
     }
 }
 

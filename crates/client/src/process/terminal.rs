@@ -210,9 +210,11 @@ impl Console {
 
     /// Tells the user something while the command may have the terminal.
     pub fn notify(&self, text: &str) {
-        let is_taken = before().is_some();
-        let (begin, end) = if is_taken { ("\r\n", "\r") } else { ("", "") };
-        eprintln!("{begin}{text}{end}");
+        if before().is_some() {
+            crate::output::message_in_raw_mode(text);
+        } else {
+            eprintln!("{text}");
+        }
     }
 }
 

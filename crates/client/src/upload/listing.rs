@@ -14,7 +14,6 @@ use super::ignore_rules::{UpwardSearch, Verdict};
 use super::{git, paths, unreadable};
 use crate::exit::Failure;
 use crate::output::humanize::counted;
-use crate::output::visible;
 
 const ALWAYS_EXCLUDED: [&str; 2] = [".git", "__pycache__"];
 /// A directory that contains one of these is a virtual environment.
@@ -257,7 +256,7 @@ pub fn names(paths: &[PathBuf], max_names: usize) -> String {
 }
 
 fn name(path: &OsStr) -> String {
-    visible(&path.to_string_lossy()).replace('\n', "\\n")
+    path.to_string_lossy().into_owned()
 }
 
 fn size(bytes: u64) -> String {

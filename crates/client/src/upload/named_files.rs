@@ -7,7 +7,6 @@ use proto::v1;
 use super::listing::{Kind, Listing, is_always_excluded, is_data_link, is_dotenv};
 use crate::exit::Failure;
 use crate::input::shell_script;
-use crate::output::visible;
 
 const INTERPRETERS: [&str; 5] = ["python", "python3", "torchrun", "bash", "sh"];
 const OUTPUT_WORDS: [&str; 6] = ["out", "outfile", "output", "save", "log", "logfile"];
@@ -31,8 +30,7 @@ pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Fai
         } else if let Some(advice) = advice_if_missing(listing, &start.join(&word)) {
             let advice = if is_dotenv(&here.join(&word)) {
                 format!(
-                    "remove it from the command and give ares --env-file {} before --; to upload its secrets instead, {advice}",
-                    visible(&word)
+                    "remove it from the command and give ares --env-file {word} before --; to upload its secrets instead, {advice}"
                 )
             } else {
                 format!("{advice}; if it is an output, move the local file away")
@@ -138,7 +136,7 @@ fn inclusion_advice(listing: &Listing, path: &Path) -> String {
             continue;
         }
         let local = listing.root.join(&at);
-        let name = visible(&at.to_string_lossy()).replace('[', "\\[").replace('{', "\\{").replace('}', "\\}");
+        let name = at.to_string_lossy().replace('[', "\\[").replace('{', "\\{").replace('}', "\\}");
         if is_data_link(&local) {
             lines.push(format!("`!/{name}`"));
             break;

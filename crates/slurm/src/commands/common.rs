@@ -18,9 +18,9 @@ pub const COMMON: &[Opt] = &[
     opt("verbose", 'v', Arity::Nothing, Support::Idle),
 ];
 
-/// Prints lines, many with each write.
+/// Prints lines of `format`, many with each write. Their values are escaped; the caller's own delimiters and colours stay.
 pub fn print_all(lines: &[String]) {
-    lines.chunks(1_024).for_each(|some| println!("{}", some.join("\n")));
+    lines.chunks(1_024).for_each(|some| client::output::data_line(some.join("\n")));
 }
 
 /// Prints lines once, or again and again with `--iterate`.

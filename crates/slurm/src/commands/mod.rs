@@ -29,7 +29,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use client::exit::{Failure, in_one_line};
 use client::global::Global;
-use client::output::logging;
+use client::output::{self, logging};
 use job_runtime::slurm_env::CLUSTER;
 
 use crate::error::SlurmError;
@@ -82,7 +82,7 @@ pub fn main(args: &[OsString]) -> Option<ExitCode> {
     let (program, run) = ALL.iter().find(|(program, _)| program.name == name)?;
     let words = args[1..].iter().map(|word| word.to_string_lossy().into_owned()).collect();
     Some(start(program, *run, words).unwrap_or_else(|fault| {
-        eprintln!("{}", fault.lines(name));
+        fault.report(name);
         let code = std::env::var("SLURM_EXIT_ERROR").ok().and_then(|code| code.parse::<u8>().ok());
         code.filter(|code| program.runs_a_command && *code != 0).map_or(ExitCode::FAILURE, ExitCode::from)
     }))
@@ -95,7 +95,7 @@ fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, Sl
         return Ok(ExitCode::SUCCESS);
     }
     if line.has("help") || line.has("usage") {
-        print!("{}", help(program));
+        output::data(&help(program));
         return Ok(ExitCode::SUCCESS);
     }
     let line = if program.runs_a_command {

@@ -1,6 +1,6 @@
 //! `scancel`: ends jobs, or sends them a signal.
 
-use std::io::{self, Write};
+use std::io;
 use std::process::ExitCode;
 
 use client::agents::signal::{self, Target as SignalTarget};
@@ -9,8 +9,8 @@ use client::connect::follow::Follower;
 use client::connect::{client, runtime, shown_user, user};
 use client::exit::{Failure, NOT_ALLOWED, NOT_FOUND};
 use client::global::Global;
+use client::output;
 use client::output::humanize::{signal_name, signal_number};
-use client::output::visible;
 use futures::stream::{self, StreamExt};
 use proto::{Client, reason, v1};
 
@@ -145,7 +145,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     }
     let ends = stream::iter(targets).map(|target| end(&client, target, kills, is_verbose)).buffered(MAX_CONCURRENT);
     let faults: Vec<SlurmError> = runtime.block_on(ends.filter_map(async |ended| ended.err()).collect());
-    faults.iter().for_each(|fault| eprintln!("{}", fault.lines(PROGRAM.name)));
+    faults.iter().for_each(|fault| fault.report(PROGRAM.name));
     Ok(if faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -164,7 +164,7 @@ fn confirmed(
     for job in jobs {
         let id = step.map_or_else(|| format!("job_id={}", job.id()), |step| format!("step_id={}.{step}", job.id()));
         let question = format!("{action} {id} name={} partition={} [y/n]? ", job.spec.name, job.partition());
-        if ask(&visible(&question))? {
+        if ask(&question)? {
             accepted.push(job);
         }
     }
@@ -173,8 +173,7 @@ fn confirmed(
 
 fn ask(question: &str) -> io::Result<bool> {
     loop {
-        print!("{question}");
-        io::stdout().flush()?;
+        output::prompt(question);
         let mut answer = String::new();
         let is_at_end = io::stdin().read_line(&mut answer)? == 0;
         match answer.trim().to_ascii_lowercase().as_str() {

@@ -65,14 +65,16 @@ pub fn run(_: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let in_states = |states: &[State]| count(&|row| states.contains(&row.state));
 
     println!("sdiag output at {} ({})", moment(now_ms, ""), now_ms / 1_000);
-    println!("Data since      {} ({})\n", moment(since_ms, ""), since_ms / 1_000);
+    println!("Data since      {} ({})", moment(since_ms, ""), since_ms / 1_000);
+    println!();
     println!("Jobs submitted: {}", count(&|row| row.submitted_ms >= since_ms));
     println!("Jobs started:   {}", count(&|row| row.started_ms >= since_ms));
     // As in Slurm, only a failure of the cluster counts as one.
     let completed = [State::Completed, State::Failed, State::OutOfMemory, State::Timeout];
     println!("Jobs completed: {}", in_states(&completed));
     println!("Jobs canceled:  {}", in_states(&[State::Cancelled, State::Deadline, State::Preempted]));
-    println!("Jobs failed:    {}\n", in_states(&[State::NodeFail]));
+    println!("Jobs failed:    {}", in_states(&[State::NodeFail]));
+    println!();
     println!("Jobs pending:   {}", in_states(&[State::Pending]));
     println!("Jobs running:   {}", in_states(&[State::Running]));
     Ok(ExitCode::SUCCESS)

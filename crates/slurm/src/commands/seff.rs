@@ -47,7 +47,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         seen.retain(|seen| seen.tasks.is_empty());
     }
     seen.sort_by_cached_key(|seen| seen.job.id);
-    seen.iter().for_each(|seen| print!("{}", report(seen)));
+    seen.iter().for_each(|seen| report(seen).lines().for_each(|line| println!("{line}")));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -13,6 +13,7 @@ use client::connect::calls::cancel;
 use client::connect::follow::Follower;
 use client::connect::{client, runtime, shown_user, user};
 use client::global::Global;
+use client::output;
 use client::process::signals::Signals;
 use job_runtime::own_binary;
 use job_runtime::rocm::VISIBLE_DEVICES;
@@ -145,7 +146,7 @@ fn variable(name: &str) -> Option<String> {
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if line.value("mpi") == Some("list") && line.operands.is_empty() {
-        println!("{}", mpi::TYPES);
+        output::data_line(mpi::TYPES);
         return Ok(ExitCode::SUCCESS);
     }
     if line.operands.is_empty() {

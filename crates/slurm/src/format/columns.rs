@@ -103,8 +103,7 @@ pub fn line<T: 'static>(pieces: &[Piece<T>], row: Option<&T>) -> String {
             Piece::Text(text) => line.push_str(text),
             Piece::Column { field, width, is_right } => {
                 let text = row.map_or_else(|| field.head.to_owned(), |row| (field.of)(row));
-                let text = if text.contains(char::is_control) { visible(&text) } else { text };
-                push_cell(&mut line, &text, *width, *is_right, field.is_cut);
+                push_cell(&mut line, &visible(&text), *width, *is_right, field.is_cut);
             }
         }
     }

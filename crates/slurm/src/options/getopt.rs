@@ -232,7 +232,7 @@ impl Program {
     }
 
     fn wrong(&self, what: String) -> SlurmError {
-        SlurmError::named(format!("{what}\nTry \"{} --help\" for more information", self.name))
+        SlurmError::named(what).with_line(format!("Try \"{} --help\" for more information", self.name))
     }
 }
 

@@ -154,9 +154,8 @@ pub fn read(names: &[String]) -> Result<Option<Vec<State>>, SlurmError> {
             None => {
                 let known = STATES.iter().map(|(_, full, _)| *full).chain(OTHERS.iter().map(|(full, _)| *full));
                 let known = known.collect::<Vec<_>>().join(",");
-                return Err(SlurmError::new(format!(
-                    "Invalid job state specified: {name}\nValid job states include: {known}"
-                )));
+                let error = SlurmError::new(format!("Invalid job state specified: {name}"));
+                return Err(error.with_line(format!("Valid job states include: {known}")));
             }
         }
     }

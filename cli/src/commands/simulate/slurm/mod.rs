@@ -31,10 +31,8 @@ pub(super) fn run(log: &Path, args: &Args, global: &Global) -> Outcome {
     match global.requested_format.format() {
         None => output::raw(html::page(&found).as_bytes()),
         Some(Format::Json) => output::json(&report::document(&found)),
-        Some(Format::Jsonl) => report::groups(&found, GroupBy::User).iter().for_each(|user| println!("{user}")),
-        Some(Format::Name) => {
-            found.groups(GroupBy::User).iter().for_each(|user| println!("{}", output::visible(&user.name)))
-        }
+        Some(Format::Jsonl) => report::groups(&found, GroupBy::User).iter().for_each(output::data_line),
+        Some(Format::Name) => found.groups(GroupBy::User).iter().for_each(|user| output::data_line(&user.name)),
         Some(Format::Table) => report::tables(&found),
     }
     Ok(ExitCode::SUCCESS)

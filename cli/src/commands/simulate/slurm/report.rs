@@ -103,13 +103,10 @@ pub(super) fn about(found: &Comparison) -> String {
 /// A caveat's text, which follows its job count.
 pub(super) fn describe(found: &Comparison, caveat: Caveat) -> String {
     let more = match caveat {
-        Caveat::Unreadable => {
-            found.caveats.unread().map(|(line, why)| format!("line {line}: {}", output::visible(why)))
-        }
+        Caveat::Unreadable => found.caveats.unread().map(|(line, why)| format!("line {line}: {why}")),
         Caveat::KeptBack => {
             let reasons = found.caveats.reasons();
-            let first =
-                reasons.iter().take(3).map(|(reason, jobs)| format!("{} {}", grouped(*jobs), output::visible(reason)));
+            let first = reasons.iter().take(3).map(|(reason, jobs)| format!("{} {reason}", grouped(*jobs)));
             Some(first.chain((reasons.len() > 3).then(|| "others".to_owned())).collect::<Vec<_>>().join(", "))
         }
         _ => None,
@@ -171,22 +168,25 @@ pub(super) fn extremes(users: &[Group], most: usize) -> (Vec<&Group>, usize) {
 }
 
 pub(super) fn tables(found: &Comparison) {
-    println!("{}.\n", about(found));
+    println!("{}.", about(found));
+    println!();
     output::table(&["", "SLURM", "ARES"], totals(found).into_iter().map(Vec::from));
-    output::raw(b"\n");
+    println!();
     table(&heads(found, "SIZE"), found.groups(GroupBy::Size).iter().map(cells));
     let users = found.groups(GroupBy::User);
     let (shown, others) = extremes(&users, MAX_USERS);
     if !shown.is_empty() {
-        output::raw(b"\n");
+        println!();
         let row = |user: &&Group| [cells(user), vec![change(user).to_owned(), user.why.to_owned()]].concat();
         let more = ["CHANGE", "THEIR JOBS"].map(str::to_owned);
         table(&heads(found, "USER").into_iter().chain(more).collect::<Vec<_>>(), shown.iter().map(row));
     }
     if others > 0 {
-        println!("\n{} other users gain or lose less, or nothing; -o json lists them all.", grouped(others as u64));
+        println!();
+        println!("{} other users gain or lose less, or nothing; -o json lists them all.", grouped(others as u64));
     }
-    println!("\nAssumptions of the simulation:");
+    println!();
+    println!("Assumptions of the simulation:");
     for (caveat, jobs) in found.caveats.all() {
         println!("  {} {}.", grouped(jobs), describe(found, caveat));
     }

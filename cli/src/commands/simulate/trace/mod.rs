@@ -11,8 +11,8 @@ use std::time::Instant;
 use client::exit::{Failure, Outcome};
 use client::global::Global;
 use client::input::file;
-use client::output::Format;
 use client::output::progress::{Progress, bar};
+use client::output::{self, Format};
 use trace_simulator::placement::saturation::saturate;
 use trace_simulator::policy::Policy;
 use trace_simulator::rng::Rng;
@@ -49,8 +49,8 @@ pub(super) fn run(jobs: &Path, nodes: &Path, args: &Args, global: &Global) -> Ou
     match global.requested_format.format() {
         None => client::output::raw(html::page(&experiment).as_bytes()),
         Some(Format::Json) => client::output::json(&report::document(&experiment)),
-        Some(Format::Jsonl) => report::documents(&experiment).iter().for_each(|document| println!("{document}")),
-        Some(Format::Name) => experiment.results.iter().for_each(|result| println!("{}", result.policy.name)),
+        Some(Format::Jsonl) => report::documents(&experiment).iter().for_each(output::data_line),
+        Some(Format::Name) => experiment.results.iter().for_each(|result| output::data_line(&result.policy.name)),
         Some(Format::Table) => report::table(&experiment),
     }
     Ok(ExitCode::SUCCESS)

@@ -66,7 +66,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             eprintln!("Token {name} is revoked.");
             match global.output {
                 Format::Json | Format::Jsonl => output::json(&json!({ "token": name })),
-                Format::Name => println!("{name}"),
+                Format::Name => output::data_line(&name),
                 Format::Table => {}
             }
             Ok(ExitCode::SUCCESS)

@@ -79,7 +79,7 @@ fn set(global: &Global, name: String, role: String) -> Outcome {
     }
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "name": whose, "role": role })),
-        Format::Name => println!("{whose}"),
+        Format::Name => output::data_line(&whose),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)

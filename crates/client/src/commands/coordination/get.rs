@@ -66,11 +66,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
             kvs.iter().map(|kv| view::to_json(view::KeyValue::new(kv, args.keys_only))).collect(),
         )),
         Format::Jsonl => {
-            kvs.iter().for_each(|kv| println!("{}", view::to_json(view::KeyValue::new(kv, args.keys_only))))
+            kvs.iter().for_each(|kv| output::data_line(view::to_json(view::KeyValue::new(kv, args.keys_only))))
         }
-        Format::Name => kvs.iter().for_each(|kv| println!("{}", kv.key)),
-        Format::Table if args.keys_only => kvs.iter().for_each(|kv| println!("{}", kv.key)),
-        Format::Table => kvs.iter().for_each(|kv| println!("{}\n{}", kv.key, kv.value)),
+        Format::Name => kvs.iter().for_each(|kv| output::data_line(&kv.key)),
+        Format::Table if args.keys_only => kvs.iter().for_each(|kv| output::data_line(&kv.key)),
+        Format::Table => kvs.iter().for_each(|kv| output::data_line(format!("{}\n{}", kv.key, kv.value))),
     }
     Ok(ExitCode::SUCCESS)
 }

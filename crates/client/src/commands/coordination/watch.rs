@@ -10,7 +10,7 @@ use tokio_stream::StreamExt;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome, UNAVAILABLE};
 use crate::global::Global;
-use crate::output::Format;
+use crate::output::{self, Format};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -86,13 +86,13 @@ fn is_final(error: &proto::Error) -> bool {
 
 fn print(event: &v1::KeyEvent, keys_only: bool, format: Format) {
     match format {
-        Format::Json | Format::Jsonl => println!("{}", view::to_json(view::KeyEvent::new(event))),
-        Format::Name => println!("{}", event.key),
+        Format::Json | Format::Jsonl => output::data_line(view::to_json(view::KeyEvent::new(event))),
+        Format::Name => output::data_line(&event.key),
         Format::Table => {
             let kind = if event.deleted { "DELETE" } else { "PUT" };
-            println!("{} {kind} {}", event.mod_revision, event.key);
+            output::data_line(format!("{} {kind} {}", event.mod_revision, event.key));
             if !keys_only && !event.deleted {
-                println!("{}", event.value);
+                output::data_line(&event.value);
             }
         }
     }

@@ -18,7 +18,7 @@ pub fn run(global: &Global) -> Outcome {
         runtime()?.block_on(client(global)?.list_clusters(v1::ListClustersRequest {}))?;
     output::rows(global.output, &HEADS, clusters.iter().map(row).collect());
     if global.output == Format::Table {
-        clusters.iter().flat_map(remarks).for_each(|remark| eprintln!("{}", output::visible(&remark)));
+        clusters.iter().flat_map(remarks).for_each(|remark| eprintln!("{remark}"));
         for name in asking {
             eprintln!(
                 "This cluster was restored. Jobs that may run elsewhere are held until {name} reports which of them \

@@ -12,7 +12,6 @@ use crate::connect::follow::{Follower, until_ended};
 use crate::connect::{client, runtime, shown_user};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
-use crate::output::visible;
 use crate::selectors::{JobOrService, JobRef, ServiceName};
 
 #[derive(Debug, clap::Args)]
@@ -88,7 +87,7 @@ async fn to_service(client: &Client, name: &ServiceName, args: Args) -> Outcome 
     let owner = name.fetch(client, false).await?.user;
     drop(client.tunnel_to_service(&name.0, &owner).await?);
     if owner != shown_user(client).await? {
-        eprintln!("Service {name} belongs to {}, who can see what you send it.", visible(&owner));
+        eprintln!("Service {name} belongs to {owner}, who can see what you send it.");
     }
     let forwards = Forwards::bind(&mappings, Location::OtherHost, args.allow_accounts).await?;
     forwards.local_ports().for_each(|port| println!("Forwarding 127.0.0.1:{port} to service {name}."));

@@ -74,7 +74,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         return runtime()?.block_on(async {
             let job_id = named.resolve(&client).await?;
             let job = client.get_job(v1::GetJobRequest { job_id, read }).await.map_err(|error| known(error, job_id))?;
-            print!("{}", part.text(&job)?);
+            output::data(&part.text(&job)?);
             Ok(ExitCode::SUCCESS)
         });
     }
@@ -482,7 +482,7 @@ fn ended(job: &v1::Job, result: &v1::Result) -> String {
 
 fn line(name: &str, value: &str) {
     if !value.is_empty() {
-        println!("{name:<10} {}", output::visible(value));
+        println!("{name:<10} {value}");
     }
 }
 

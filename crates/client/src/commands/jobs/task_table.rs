@@ -37,7 +37,7 @@ pub(super) async fn print(client: &Client, word: JobSelector, sort: Option<&str>
         }
     }
     if global.requested_format == RequestedFormat::Csv {
-        output::text(&String::from_utf8_lossy(&csv(&columns, &rows)?));
+        output::data(&String::from_utf8_lossy(&csv(&columns, &rows)?));
     } else {
         let shown = shown_columns(columns, &rows);
         let heads: Vec<String> = shown.iter().map(heading).collect();
@@ -84,7 +84,7 @@ async fn read(client: &Client, sweep: &Sweep, indexes: &[v1::IndexRange]) -> Res
 }
 
 fn no_column(error: &str) -> Failure {
-    Failure::usage(output::visible(&format!("--sort: {error}")))
+    Failure::usage(format!("--sort: {error}"))
         .advise("a task's values are those of its last line that is a JSON object, a Python dict, or only pairs such as loss=0.1")
 }
 
@@ -94,8 +94,7 @@ fn unread(array: u64, rows: &[TaskRow]) -> Option<Failure> {
     let unread = rows.iter().filter(|row| row.unavailable.is_some());
     let mut ranges: Vec<_> = unread.map(|row| v1::IndexRange { first: row.index, last: row.index }).collect();
     join(&mut ranges);
-    let what =
-        format!("cannot read the output of tasks {} of array {array}: {}", indexes(&ranges), output::visible(first));
+    let what = format!("cannot read the output of tasks {} of array {array}: {first}", indexes(&ranges));
     Some(
         Failure::new(UNAVAILABLE, what)
             .advise("the values of these tasks are missing; check their nodes with ares nodes"),

@@ -166,7 +166,7 @@ async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Form
         match format {
             output::Format::Json => ended.push(view::to_json(view::Job::new(&job))),
             output::Format::Jsonl if is_read => {
-                is_read = output::while_read(format!("{}\n", view::to_json(view::Job::new(&job))).as_bytes()).is_ok();
+                is_read = output::try_data_line(view::to_json(view::Job::new(&job))).is_ok();
                 if !is_read {
                     eprintln!("The output pipe was closed. Still waiting, in order to return the exit code.");
                 }

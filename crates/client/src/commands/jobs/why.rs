@@ -146,7 +146,7 @@ async fn explain_job(client: &Client, job_id: u64, stale: bool, format: Format) 
         Ok(Some(found))
             if why.code.is_empty() && matches!(JobState::parse(&why.state), JobState::Failed | JobState::Running) =>
         {
-            lines[0] = output::visible(&format!("Job {name} is {}: {}.", why.state, found.summary));
+            lines[0] = format!("Job {name} is {}: {}.", why.state, found.summary);
             lines.extend(diagnosis::errors(&name, found, &found.summary));
         }
         Ok(found) => more.extend(found.iter().flat_map(|found| diagnosis::errors(&name, found, ""))),

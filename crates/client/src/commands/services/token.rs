@@ -65,7 +65,7 @@ pub(super) async fn run(client: &Client, verb: Verb, format: Format) -> Result<(
             result.map_err(|failure| if failure.code == NOT_FOUND { failure.advise(advice) } else { failure })?;
             match format {
                 Format::Json | Format::Jsonl => output::json(&json!({ "name": name })),
-                Format::Name => println!("{name}"),
+                Format::Name => output::data_line(&name),
                 Format::Table => eprintln!("Token {name} is revoked."),
             }
         }

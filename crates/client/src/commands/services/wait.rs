@@ -16,7 +16,6 @@ use crate::agents::output_files::PrintedOffsets;
 use crate::agents::source::OutputSelector;
 use crate::connect::follow::Follower;
 use crate::exit::{CONFLICT, FAILURE, Failure, NOT_FOUND};
-use crate::output::visible;
 use crate::selectors::ServiceName;
 
 /// For the rest of a failed instance's output. Its node may be gone.
@@ -71,7 +70,7 @@ pub(super) async fn until_ready(
                 let _ = timeout(OUTPUT_TIMEOUT, &mut output).await;
             }
             let what = if service.has_worked { "has not replaced all earlier instances" } else { "did not start" };
-            let message = format!("generation {generation} {what}: {}", visible(&failure.message));
+            let message = format!("generation {generation} {what}: {}", failure.message);
             return Err(
                 Failure::new(FAILURE, message).advise(way_back(&service).unwrap_or(format!("see ares why {name}")))
             );

@@ -35,9 +35,9 @@ pub(super) fn print(changes: &BTreeMap<String, Change>, format: Format) {
     let documents = changes.iter().map(|(path, it)| json!({ "object": path, "before": it.before, "after": it.after }));
     match format {
         Format::Json => output::json(&documents.collect::<Value>()),
-        Format::Jsonl => documents.for_each(|document| println!("{document}")),
-        Format::Name => changes.keys().for_each(|path| println!("{path}")),
-        Format::Table => changes.iter().for_each(|(path, change)| print!("{}", change.text(path))),
+        Format::Jsonl => documents.for_each(output::data_line),
+        Format::Name => changes.keys().for_each(output::data_line),
+        Format::Table => changes.iter().for_each(|(path, change)| output::data(&change.text(path))),
     }
     for (path, change) in changes {
         for (section, key, whom) in [(PRIORITIES, "tenants", "tenants"), (TENANTS, "members", "users")] {

@@ -57,7 +57,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             Format::Json | Format::Jsonl => output::json(&json!({ "link": window.link(), "user": user })),
             Format::Table | Format::Name => println!("{}", window.link()),
         }
-        eprintln!("This link signs one browser in as {}. Press Ctrl-C to stop.", output::visible(&user));
+        eprintln!("This link signs one browser in as {user}. Press Ctrl-C to stop.");
         if !args.no_browser {
             browse(&window.link());
         }

@@ -8,7 +8,6 @@ use super::parse::JobFile;
 use crate::exit::{FAILURE, Failure};
 use crate::input::excerpt::Source;
 use crate::job::{ProjectDefaults, directory};
-use crate::output::visible;
 use crate::submit::directives::Directive;
 
 pub const FILE_NAME: &str = "ares.toml";
@@ -21,7 +20,7 @@ pub(super) fn find() -> Result<Option<JobFile>, Failure> {
     let Ok(here) = directory::current() else { return Ok(None) };
     let Some(root) = here.ancestors().find(|dir| dir.join(FILE_NAME).is_file()) else { return Ok(None) };
     let path = root.join(FILE_NAME);
-    let name = visible(&path.display().to_string());
+    let name = path.display().to_string();
     let file = open_if_trusted(&path).map_err(|error| Failure::new(FAILURE, format!("cannot read {name}: {error}")))?;
     let Some(file) = file else {
         return Err(Failure::usage(format!("{name} must be owned by you and not be world-writable"))

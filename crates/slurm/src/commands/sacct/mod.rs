@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use client::connect::follow::Follower;
 use client::connect::{client, runtime, shown_user};
 use client::global::Global;
+use client::output;
 use proto::Client;
 
 use super::common::{COMMON, print_all};
@@ -120,7 +121,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         return Ok(ExitCode::SUCCESS);
     }
     if !line.operands.is_empty() {
-        return Err(SlurmError::new(format!("Unknown arguments:\n {}", line.operands.join("\n "))));
+        return Err(SlurmError::new("Unknown arguments:").with_line(format!(" {}", line.operands.join(" "))));
     }
     let format = match line.value("format") {
         Some(format) => format,
@@ -210,7 +211,7 @@ async fn print_scripts(client: &Client, jobs: &[SlurmJobRef]) -> Result<(), Slur
         let Some(job) = lookup::job(client, named.id).await? else { continue };
         let script = job.spec.and_then(|spec| spec.body?.attached).unwrap_or_default().script;
         let script = if script.is_empty() { "NONE" } else { &script };
-        println!("Batch Script for {}\n{}\n{script}", named.id, "-".repeat(80));
+        output::data_line(format!("Batch Script for {}\n{}\n{script}", named.id, "-".repeat(80)));
     }
     Ok(())
 }

@@ -100,20 +100,14 @@ pub fn run(args: Args, global: Global) -> Outcome {
             None => single::run(&fetch, &job).await,
         }
     };
-    let outcome: Outcome = runtime()?.block_on(async {
+    runtime()?.block_on(async {
         // Dropping the transfer deletes its partial files, which the signal's default action would leave.
         let mut signals = Signals::listen()?;
         tokio::select! {
             outcome = transfer => outcome,
             code = signals.next() => Ok(ExitCode::from(code)),
         }
-    });
-    outcome.map_err(visible)
-}
-
-/// Messages contain file names that the job chose.
-fn visible(failure: Failure) -> Failure {
-    Failure { message: output::visible(&failure.message), advice: output::visible(&failure.advice), ..failure }
+    })
 }
 
 impl Fetch {
@@ -217,8 +211,8 @@ impl Copies {
         let document = serde_json::json!({ "path": path.to_string_lossy(), "bytes": bytes });
         match self.format {
             Format::Json => self.documents.push(document),
-            Format::Jsonl => println!("{document}"),
-            Format::Table | Format::Name => println!("{}", path.display()),
+            Format::Jsonl => output::data_line(&document),
+            Format::Table | Format::Name => output::data_line(path.display()),
         }
     }
 

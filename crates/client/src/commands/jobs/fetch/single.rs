@@ -51,7 +51,7 @@ async fn list(fetch: &Fetch, job: &v1::Job, nodes: &Nodes) -> Outcome {
         }
         let hint = elsewhere(fetch, job, &nodes.first).await.map(|hint| format!(" {}.", sentence(&hint)));
         let place = if nodes.others.is_empty() { nodes.first.node.as_str() } else { "any node" };
-        let hint = crate::output::visible(&hint.unwrap_or_default());
+        let hint = hint.unwrap_or_default();
         eprintln!("Job {} left no files in its own directory on {place}.{hint}", job.id);
     }
     // What could be read is listed in spite of a failure.

@@ -13,7 +13,7 @@ use vocabulary::JobState;
 use vocabulary::removal::{is_everything, is_removed};
 
 use super::download::{self, Event};
-use super::{Copies, Fetch, listed, not_started, visible, working_directory};
+use super::{Copies, Fetch, listed, not_started, working_directory};
 use crate::array::{check_task_count, indexes, join};
 use crate::exit::{Failure, NOT_FOUND, Outcome, UNAVAILABLE, reports_json, sentence};
 use crate::output::Row;
@@ -74,7 +74,7 @@ pub(super) async fn run(fetch: &Fetch, array: &v1::Job, selected: &[v1::IndexRan
     }
     if fetch.wanted.is_empty() {
         let hint = working_directory(array).filter(|_| listing.is_empty());
-        remarks.extend(hint.map(|hint| format!("{}.", crate::output::visible(&sentence(&hint)))));
+        remarks.extend(hint.map(|hint| format!("{}.", sentence(&hint))));
         fetch.print_listing(listing);
     } else {
         copies.finish(!failures.0.is_empty());
@@ -148,7 +148,7 @@ impl Failures {
                     || format!("ares show {id} --tasks lists their states, and ares fetch {id} their files");
                 failure.advice = working_directory(array).unwrap_or_else(see_table);
             }
-            failures.push(visible(failure));
+            failures.push(failure);
         }
         // A program reads one JSON object.
         if reports_json() {

@@ -8,6 +8,7 @@ use super::key;
 use crate::connect::{client, runtime, shown_user};
 use crate::exit::{FAILURE, Failure, Outcome};
 use crate::global::Global;
+use crate::output;
 use crate::selectors::JobRef;
 
 pub(super) const DOMAIN: &str = "ares";
@@ -42,7 +43,7 @@ pub fn run(Args { job, domain }: Args, global: Global) -> Outcome {
         None => runtime()?.block_on(shown_user(&client))?,
     };
     // The file may lack a final newline. Editors list only hosts without a wildcard.
-    println!("\nHost last.{domain} *.{domain}\n  {}", options(&global, &account)?.join("\n  "));
+    output::data_line(format!("\nHost last.{domain} *.{domain}\n  {}", options(&global, &account)?.join("\n  ")));
     Ok(ExitCode::SUCCESS)
 }
 

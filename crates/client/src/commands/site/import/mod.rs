@@ -74,9 +74,9 @@ pub(super) fn run(args: &Args, format: Format) -> Outcome {
     let records = read(args)?;
     let import = translate(&records)?;
     match format {
-        Format::Table => print!("{}", report::to_toml(&import, &records)),
+        Format::Table => output::data(&report::to_toml(&import, &records)),
         Format::Json | Format::Jsonl => output::json(&report::to_json(&import, &records)),
-        Format::Name => import.objects.iter().for_each(|object| println!("{}", object.path())),
+        Format::Name => import.objects.iter().for_each(|object| output::data_line(object.path())),
     }
     eprintln!("{}", report::summary(&records));
     Ok(ExitCode::SUCCESS)

@@ -34,7 +34,7 @@ pub(super) async fn show(client: &Client, list: &QueueQuery) -> Outcome {
         remarks.push("No pending or running jobs match.".to_owned());
     }
     output::rows(list.format, list.heads(), rows);
-    remarks.iter().for_each(|remark| eprintln!("{}", output::visible(remark)));
+    remarks.iter().for_each(|remark| eprintln!("{remark}"));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -81,7 +81,8 @@ impl<'a> Frame<'a> {
     }
 
     fn styled(&self, style: &str, text: &str) -> String {
-        if self.has_colours { format!("\x1b[{style}m{text}\x1b[0m") } else { text.to_owned() }
+        let text = visible(text);
+        if self.has_colours { format!("\x1b[{style}m{text}\x1b[0m") } else { text }
     }
 
     fn fitted(&self, line: &str) -> String {
