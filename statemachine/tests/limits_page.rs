@@ -6,7 +6,8 @@ use std::path::Path;
 use statemachine::settings::Settings;
 
 /// Settings that no site can reach, or feel, and those that stand at another value from feature level 2 on.
-const INNER: [&str; 5] = ["chore_steps", "timers_per_entry", "planning", "nodes", "parts_per_lease"];
+const INNER: [&str; 6] =
+    ["node_launch_fails", "chore_steps", "timers_per_entry", "planning", "nodes", "parts_per_lease"];
 
 fn read(path: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
