@@ -252,15 +252,10 @@ is_private_to_root() {
   [[ $EUID -eq 0 && -O $DIR/accounts && $(allowed_accounts) == own ]]
 }
 
-# Sets ACCESS, the options that give a replica or an agent the value $1 of --allow-accounts. Earlier releases can only allow all.
+# Sets ACCESS, the options that give a replica or an agent the cluster's value of --allow-accounts.
 access_options() {
   ACCESS=()
-  [[ -n $1 ]] || return 0
-  if [[ $("$ARES" server --help) == *--allow-accounts* ]]; then
-    ACCESS=(--allow-accounts "$1")
-  elif [[ $1 != all ]]; then
-    die "$ARES can't restrict a cluster to some accounts; cluster-scripts/up --allow-accounts all opens this one to everyone"
-  fi
+  if [[ -n $(allowed_accounts) ]]; then ACCESS=(--allow-accounts "$(allowed_accounts)"); fi
 }
 
 # Names of the replicas, r1 first.
@@ -381,7 +376,7 @@ start_agent() (
     read -r epoch _ < <(node_state "$name")
     known[$name]=$epoch
   done
-  access_options "$(allowed_accounts)"
+  access_options
   spawn "$home" "$ARES" agent --dir "$home/data" --name "$1" "${ACCESS[@]}" "${options[@]}"
   if within 30 registered_or_gone "$1" && is_running "$home/pid"; then
     name=$(machine_of "$1")
@@ -453,8 +448,7 @@ start_replica() {
   # What it sends can then be told from what others send, by its port's number: `partition` drops it.
   if ((EUID == 0)) && command -v setpriv >/dev/null; then own_group=(setpriv --regid "${ports#* }" --keep-groups); fi
   OFFSET[$1]=$(log_size "$home")
-  access_options "$(allowed_accounts)"
-  # A variable, since older releases reject the flag.
+  access_options
   ARES_SERVICE_LISTEN=127.0.0.1:$service_port \
     spawn "$home" "${own_group[@]}" "$ARES" server --dir "$home/data" "${ACCESS[@]}" "${listen[@]}" "${@:2}"
   STARTED+=("$1")

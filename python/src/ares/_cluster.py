@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from . import _environment, _needed_variables, _options, _project, _settings, _sweeps, _umask
-from ._errors import CannotRunWarning, Refused, warn_if_hopeless
+from ._errors import CannotRunWarning, warn_if_hopeless
 from ._job import Job, once, pages
 from ._options import Options
 from ._scripts import Scripts
@@ -69,15 +69,7 @@ class Cluster:
         submission = _submission(command, options, project)
         if "upload" in submission:
             submission = Upload(self._transport, submission, project.env_files).send(submission)
-        # Replicas up to 0.2 would refuse a repetition with another umask or none. Their agents ignore it anyway.
-        is_old = key is not None and self.request("GET", "/version")["version"].startswith("0.2.")
-        try:
-            answer = self.request("POST", "/v1/jobs", submission if is_old else _umask.added(submission), key=key)
-        except Refused as refusal:
-            if key is None or refusal.reason != "REQUEST_MISMATCH":
-                raise
-            # During an upgrade the leader may be older than the replica that was asked.
-            answer = self.request("POST", "/v1/jobs", submission, key=key)
+        answer = self.request("POST", "/v1/jobs", _umask.added(submission), key=key)
         warn_if_hopeless(answer)
         return self.job(answer["id"])
 

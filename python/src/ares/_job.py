@@ -18,7 +18,7 @@ from typing import IO, TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
 from . import _calls, _options
-from ._errors import AresError, JobFailed, Refused, TooLarge, warn_if_hopeless
+from ._errors import JobFailed, Refused, TooLarge, warn_if_hopeless
 from ._options import Changes
 from ._runner import RESULT
 from ._transport import AGENT_ANSWERS_S, ANSWERS_S, Messages, Request, Transport
@@ -179,7 +179,7 @@ class Job:
     def cancel(self, *, reason: str | None = None) -> bool:
         """Ends the job. False if it had ended before. Its user sees the `reason`."""
         try:
-            self._steer("cancel", self._reason(reason) or None)
+            self._steer("cancel", _reason_field(reason) or None)
         except Refused as refusal:
             if refusal.reason != "ALREADY_ENDED":
                 raise
@@ -188,12 +188,12 @@ class Job:
 
     def cancel_tasks(self, first: int, last: int | None = None, *, reason: str | None = None) -> None:
         """Ends the tasks of this array from index `first` to `last`, started or not."""
-        self._steer("cancel-tasks", {"indexes": [[first, first if last is None else last]], **self._reason(reason)})
+        self._steer("cancel-tasks", {"indexes": [[first, first if last is None else last]], **_reason_field(reason)})
 
     def kill(self, *, reason: str | None = None) -> bool:
         """Cancels the job and sends SIGKILL at once, even during its grace period. False if it had already ended."""
         try:
-            self._kill("kill", self._reason(reason) or None)
+            self._kill("kill", _reason_field(reason) or None)
         except Refused as refusal:
             if refusal.reason != "ALREADY_ENDED":
                 raise
@@ -202,7 +202,7 @@ class Job:
 
     def kill_tasks(self, first: int, last: int | None = None, *, reason: str | None = None) -> None:
         """Like `cancel_tasks`, without a grace period."""
-        self._kill("kill-tasks", {"indexes": [[first, first if last is None else last]], **self._reason(reason)})
+        self._kill("kill-tasks", {"indexes": [[first, first if last is None else last]], **_reason_field(reason)})
 
     def _kill(self, operation: str, body: object = None) -> None:
         if warning := self._transport.json(Request("POST", f"{self._path}/{operation}", body=body))["warning"]:
@@ -210,7 +210,7 @@ class Job:
 
     def hold(self, *, reason: str | None = None) -> None:
         """Keeps it from starting. If an operator gives a `reason`, only an operator can release it."""
-        self._steer("hold", self._reason(reason) or None)
+        self._steer("hold", _reason_field(reason) or None)
 
     def release(self) -> None:
         """Ends a hold."""
@@ -218,7 +218,7 @@ class Job:
 
     def requeue(self, *, reason: str | None = None) -> None:
         """Ends its attempt, and puts it back into the queue."""
-        self._steer("requeue", self._reason(reason) or None)
+        self._steer("requeue", _reason_field(reason) or None)
 
     def update(self, **changes: Unpack[Changes]) -> None:
         """Changes its time limit or priority, or while it waits its options: `update(gpus=4, tenant="lab")`."""
@@ -256,14 +256,6 @@ class Job:
                 return []
         answer = self._transport.json(Request("POST", f"{self._path}/resubmit", body=body, key=key))
         return [Job(self._transport, id) for id in answer["submitted"]]
-
-    def _reason(self, reason: str | None) -> dict[str, str]:
-        if reason is None:
-            return {}
-        # A replica of an earlier release would ignore the body. It shows no notes either.
-        if "notes" not in self._get():
-            raise AresError("reason needs feature level 6, and this replica is older: omit it")
-        return {"reason": reason}
 
     def _steer(self, how: str, body: object = None) -> None:
         self._transport.json(Request("POST", f"{self._path}/{how}", body=body))
@@ -303,7 +295,7 @@ class Job:
 
         If the final files of a job with `persist` are unreachable, `allow_stale` reads a copy from before its end.
         """
-        query = _file_query(rank, attempt, allow_stale)
+        query = {"rank": rank, "attempt": attempt, "allow_stale": allow_stale}
         tasks = self._array_tasks()
         if tasks is None:
             return self._files(query)
@@ -350,9 +342,9 @@ class Job:
         return any(PurePosixPath(removed) in covering for removal in removals for removed in removal["paths"])
 
     def _array_tasks(self) -> dict[int, Job] | None:
-        """An array's tasks, or their reruns, by index. None for another job, and with replicas up to release 0.4.0."""
-        array = self.show()["array"] or {}
-        if "indexes" not in array:
+        """An array's tasks, or their reruns, by index. None for another job."""
+        array = self.show()["array"]
+        if array is None:
             return None
         if sum(last - first + 1 for first, last in array["indexes"]) > MAX_VISITED_TASKS:
             raise TooLarge(f"array {self.id} has more than {MAX_VISITED_TASKS} tasks: use task(index) for each one")
@@ -364,13 +356,7 @@ class Job:
         """By a task's ID, the rerun that replaces it. `array` is that key of `show()`."""
         if not any(array[outcome] for outcome in ("failed", "timed_out", "cancelled", "skipped")):
             return {}
-        try:
-            reruns = self._get("/reruns")["reruns"]
-        except Refused as refusal:
-            # Replicas up to release 0.5.0 lack this operation, and read an array without its reruns everywhere.
-            if refusal.status != 404:
-                raise
-            return {}
+        reruns = self._get("/reruns")["reruns"]
         first_id, jobs = self.id + 1, {}
         for first, last in array["indexes"]:
             for rerun in reruns:
@@ -422,7 +408,7 @@ class Job:
             into.truncate()
             return None
 
-        query = _file_query(rank, attempt, allow_stale)
+        query = {"rank": rank, "attempt": attempt, "allow_stale": allow_stale}
         request = Request("GET", f"{self._path}/files/{quote(path, safe='')}", query, answers_s=AGENT_ANSWERS_S)
         if error := self._transport.read(request, take):
             raise error
@@ -462,6 +448,5 @@ def _are_equal(one: Path, other: Path) -> bool:
     return filecmp.cmp(one, other, shallow=False)
 
 
-def _file_query(rank: int | None, attempt: int | None, allow_stale: bool) -> dict[str, Any]:
-    # Replicas up to release 0.5.0 do not know `allow_stale`, so it is sent only if it is set.
-    return {"rank": rank, "attempt": attempt, "allow_stale": allow_stale or None}
+def _reason_field(reason: str | None) -> dict[str, str]:
+    return {} if reason is None else {"reason": reason}

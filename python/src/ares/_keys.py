@@ -72,7 +72,7 @@ def check_unchanged(key: str, found: Sequence[Kept], version: str) -> None:
     for kept in found:
         if kept.version == version:
             continue
-        # Releases up to 0.6.0 recorded no version.
+        # Stored jobs may have no version.
         cause = "it does not record its code"
         if kept.version:
             parts = zip(VERSION_PARTS, kept.version.split(":"), version.split(":"), strict=False)

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from . import _code, _differences, _git, _named_files
-from ._errors import AresError, TooLarge
+from ._errors import TooLarge
 from ._listing import Listing
 from ._transport import Request, Transport
 
@@ -42,10 +42,6 @@ class Upload:
 
     def __init__(self, transport: Transport, submission: Mapping[str, Any], env_files: Sequence[Path]) -> None:
         policy = transport.json(Request("GET", "/v1/policy"))
-        if not policy.get("upload_size_mib"):
-            if "upload" not in submission:
-                raise TooLarge("the call does not fit into a job, and an upload needs feature level 3")
-            raise AresError("an upload needs feature level 3: see ares cluster level")
         self._transport, self._lock = transport, threading.Lock()
         self._fields: dict[str, str] = {}
         # The relocated search paths in `env`.
