@@ -80,7 +80,7 @@ ares invite --replica
 ares cluster add 4 --peer gpu4:7402 --api gpu4:7401
 ares cluster promote gpu4
 ares cluster remove gpu4
-ares cluster level 7
+ares cluster level
 ares cluster secure --dir /var/lib/ares/server
 ares cluster rotate --dir /var/lib/ares/server
 ares cluster extend-leases 2h

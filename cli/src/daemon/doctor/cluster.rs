@@ -31,6 +31,7 @@ pub(super) struct Report {
     pub nodes: Finding,
     pub max_priority: Finding,
     pub lease: Finding,
+    pub level: Finding,
     pub node_addresses: Vec<String>,
     pub clock_skew_ms: Option<u64>,
 }
@@ -44,6 +45,7 @@ pub(super) async fn probe(global: &Global, agent_dir: Option<&Path>) -> Report {
         nodes: Finding::skipped("no replica responded"),
         max_priority: Finding::skipped("no replica responded"),
         lease: Finding::skipped("no replica responded"),
+        level: Finding::skipped("no replica responded"),
         node_addresses: Vec::new(),
         clock_skew_ms: None,
     })
@@ -59,13 +61,15 @@ async fn try_probe(mut global: Global, agent_dir: Option<&Path>) -> Result<Repor
     let mut replicas = servers(&global)?;
     let mut anonymous = Client::new(replicas.clone(), Identity::default().trusting(tls(ca)?));
     anonymous.patience.call = timeout(&global);
-    let clock_skew_ms = match anonymous.status(v1::StatusRequest {}).await {
+    let mut clock_skew_ms = None;
+    let level = match anonymous.status(v1::StatusRequest {}).await {
         Ok(status) => {
-            replicas = status.members.into_iter().map(|member| member.api_addr).collect();
-            (status.now_unix_ms > 0).then(|| wall_ms().abs_diff(status.now_unix_ms.unsigned_abs()))
+            replicas = status.members.iter().map(|member| member.api_addr.clone()).collect();
+            clock_skew_ms = Some(wall_ms().abs_diff(status.now_unix_ms.unsigned_abs()));
+            feature_level(&status)
         }
         // A refusal also shows that the replica is reachable.
-        Err(proto::Error::Refused { .. }) => None,
+        Err(proto::Error::Refused { .. }) => Finding::skipped("the replica refused to tell it"),
         Err(error) => return Err(error.into()),
     };
     let (nodes, node_addresses) = match node_addresses(&global).await {
@@ -84,6 +88,7 @@ async fn try_probe(mut global: Global, agent_dir: Option<&Path>) -> Result<Repor
         node_addresses,
         max_priority,
         lease,
+        level,
         clock_skew_ms,
     })
 }
@@ -120,6 +125,17 @@ pub(super) fn default_lease(lease_ms: u64, nodes: usize) -> Finding {
         Some(problem) => Finding::warning(problem, "raise the default with ares policy set --lease"),
         None => Finding::ok("the default is long enough for the cluster's size"),
     }
+}
+
+/// Nothing else reminds an admin of the last step of an upgrade.
+pub(super) fn feature_level(&v1::StatusReply { level, known_level, .. }: &v1::StatusReply) -> Finding {
+    if level >= known_level {
+        return Finding::ok(level.to_string());
+    }
+    Finding::warning(
+        format!("the cluster uses {level}, but a replica supports {known_level}"),
+        format!("once all replicas are upgraded and you will not roll back, run ares cluster level {known_level}"),
+    )
 }
 
 async fn node_addresses(global: &Global) -> Result<Vec<String>, Failure> {

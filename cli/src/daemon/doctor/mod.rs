@@ -164,6 +164,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         ("nodes", cluster.nodes),
         ("max-priority", cluster.max_priority),
         ("lease", cluster.lease),
+        ("feature-level", cluster.level),
         ("host-name", host_name),
         ("firewall", firewall),
     ];

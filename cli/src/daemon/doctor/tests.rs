@@ -98,3 +98,10 @@ fn a_default_lease_that_is_too_short_for_the_cluster_is_reported() {
     assert_fix(cluster::default_lease(120_000, 6_000), "policy set --lease");
     assert_eq!(cluster::default_lease(120_000, 5_000).status, Status::Ok);
 }
+
+#[test]
+fn a_feature_level_that_was_not_raised_is_reported() {
+    let status = proto::v1::StatusReply { level: 8, known_level: 9, ..Default::default() };
+    assert_fix(cluster::feature_level(&status), "ares cluster level 9");
+    assert_eq!(cluster::feature_level(&proto::v1::StatusReply { level: 9, ..status }).status, Status::Ok);
+}

@@ -217,9 +217,7 @@ fn show(global: &Global) -> Outcome {
                     or_never(policy.turn_wait_ms)
                 ),
             }
-            if !policy.gpu_sharing.is_empty() {
-                println!("GPU sharing   {}", policy.gpu_sharing);
-            }
+            println!("GPU sharing   {}", policy.gpu_sharing);
             let class = policy.default_priority_class.as_str();
             println!("Priority      {} by default", if class.is_empty() { "no class" } else { class });
             match policy.max_priority {
