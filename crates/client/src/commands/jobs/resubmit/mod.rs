@@ -360,7 +360,8 @@ async fn submit(
     changes: Changes<'_>,
     format: Format,
 ) -> Result<Vec<ResubmittedJob>, Failure> {
-    let (job_id, Changes { limit_ms, mem_mib_per_rank, afresh, resume, overrides, request_id }) = (old.id, changes);
+    let job_id = old.id;
+    let Changes { limit_ms, mem_mib_per_rank, afresh, resume, overrides, request_id } = changes;
     let original = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
     let is_changed = !overrides.is_empty() || after.is_empty() && was_skipped_by_tasks(&original);
     let job = if is_changed { Some(Box::new(changes.spec(client, job_id, false).await?)) } else { None };
@@ -370,18 +371,17 @@ async fn submit(
     }
     let mut new = Vec::new();
     for (part, ranges) in parts.into_iter().enumerate() {
-        let user = user();
         let request_id = match request_id {
             None => proto::request_id(),
             Some(text) => {
-                let (id, _) = RequestId::Text(format!("{text}/{job_id}/{part}")).resolve(client, &user).await?;
+                let id = RequestId::Text(format!("{text}/{job_id}/{part}")).resolve(client).await?;
                 id.as_bytes().to_vec().into()
             }
         };
         let request = v1::ResubmitJobRequest {
             request_id,
             job_id,
-            user,
+            user: user(),
             ranges: ranges.to_vec(),
             limit_ms,
             mem_mib_per_rank,
