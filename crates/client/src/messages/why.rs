@@ -6,7 +6,6 @@ use vocabulary::{JobState, compat};
 
 use super::attempts::placement;
 use super::pending_reason::plain;
-use crate::output;
 use crate::output::humanize::{counted, numbered, to_come};
 
 /// The answer as text, with a summary in the first line.
