@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use statemachine::{Cmd, Command, LEVEL};
 
-use crate::membership::MemberError;
 use crate::proposer::ProposeError;
-use crate::raft::transport::pool::PeerVersion;
 use crate::replica::{Peer, Replica};
 
 /// The highest level that this binary supports.
@@ -24,8 +22,6 @@ pub struct SupportedLevel {
     pub peer: Peer,
     /// `None`: the replica does not answer.
     pub level: Option<u16>,
-    /// Whether its join token differs from this replica's: from level 2 on, the two would refuse each other.
-    pub other_token: bool,
 }
 
 /// Why the level was not raised.
@@ -37,8 +33,6 @@ pub enum LevelError {
     TooOld(String),
     #[error(transparent)]
     NotProposed(#[from] ProposeError),
-    #[error(transparent)]
-    Member(#[from] MemberError),
 }
 
 impl Replica {
@@ -49,28 +43,20 @@ impl Replica {
 
     /// Queries each member's supported level.
     pub async fn known_levels(&self) -> Vec<SupportedLevel> {
-        let members = self.members().into_iter().map(|member| async move {
-            let program = match member.id == self.id() {
-                true => Some(PeerVersion { level: LEVEL, other_token: false }),
-                false => self.pool().program(member.id, &member.peer).await.ok(),
-            };
-            let other_token = program.as_ref().is_some_and(|program| program.other_token);
-            SupportedLevel {
-                id: member.id,
-                peer: member.peer,
-                level: program.map(|program| program.level),
-                other_token,
-            }
-        });
-        futures::future::join_all(members).await
+        futures::future::join_all(self.members().into_iter().map(|member| self.ask_level(member.id, member.peer))).await
+    }
+
+    async fn ask_level(&self, id: u64, peer: Peer) -> SupportedLevel {
+        let level = if id == self.id() { Some(LEVEL) } else { self.pool().supported_level(id, &peer).await.ok() };
+        SupportedLevel { id, peer, level }
     }
 
     /// Refuses a new replica whose program is too old for the group. One that does not answer yet is admitted: if it is
     /// too old, it stops by itself.
     pub async fn admit_program(&self, id: u64, peer: &Peer) -> Result<(), LevelError> {
         let level = self.level();
-        match self.pool().program(id, peer).await {
-            Ok(PeerVersion { level: knows, .. }) if knows < level => Err(LevelError::TooOld(format!(
+        match self.pool().supported_level(id, peer).await {
+            Ok(knows) if knows < level => Err(LevelError::TooOld(format!(
                 "the group uses feature level {level}, but replica {id} supports only {knows}: upgrade it"
             ))),
             _ => Ok(()),
@@ -93,25 +79,15 @@ impl Replica {
         if let Some(what) = known.iter().find_map(|replica| too_old(replica, level)) {
             return Err(LevelError::TooOld(what));
         }
-        if let Some(SupportedLevel { id, peer, .. }) = known.iter().find(|replica| replica.other_token) {
-            return Err(LevelError::Member(MemberError::Refused(format!(
-                "replica {id} at {} has a different join token from the leader, and level 2 requires the same: \
-                 copy the leader's DIR/join-token to it, and restart it",
-                peer.api_addr
-            ))));
-        }
         for (replica, knows) in known.into_iter().filter_map(|replica| Some((replica.id, replica.level?))) {
-            // `Member` is a command of the first release: an old program can read the entry, and stops at the level
-            // that the entry names.
+            // A replica that is downgraded later can read this command, and stops at the level that its entry names.
             let body = Command::Member { replica, level: knows };
             self.proposer().propose_at(Cmd { request: None, actor: "operator".to_owned(), body }, level).await?;
         }
         tracing::info!(level, "raised the feature level; replicas that do not support it will stop");
         Ok(())
     }
-}
 
-impl Replica {
     /// Raises a newly founded group to the newest level: a group of one has no older program to wait for.
     pub(crate) async fn begin_at_newest_level(&self) {
         let mut leadership = self.leadership();
@@ -123,13 +99,13 @@ impl Replica {
             return;
         }
         if let Err(error) = self.raise_level(LEVEL).await {
-            tracing::warn!(%error, "the group stays at the feature level of the first release: ares cluster level {LEVEL} raises it");
+            tracing::warn!(%error, "the group stays at the previous release's feature level: ares cluster level {LEVEL} raises it");
         }
     }
 }
 
 fn too_old(replica: &SupportedLevel, level: u16) -> Option<String> {
-    let SupportedLevel { id, peer, level: knows, .. } = replica;
+    let SupportedLevel { id, peer, level: knows } = replica;
     match knows {
         Some(knows) if *knows >= level => None,
         Some(knows) => Some(format!("replica {id} at {} supports only level {knows}: upgrade it first", peer.api_addr)),

@@ -19,6 +19,7 @@ pub mod auth;
 pub mod backup;
 pub mod data_dir;
 pub mod feature_level;
+pub mod floor;
 pub mod leader;
 pub mod leadership;
 pub mod linearizable_read;

@@ -468,6 +468,18 @@ async fn propose(raft: Raft, leadership: Leadership, head: EntryHead, batch: Vec
     }
 }
 
+/// Writes an entry that only raises the cluster to `level`. It bypasses the queue, which opens with the leadership.
+pub(crate) async fn write_tick(
+    raft: &Raft,
+    leadership: &Leadership,
+    clocks: &PeerClocks,
+    level: u16,
+) -> Result<(), ProposeError> {
+    let tick = EncodedCmd::new(&Cmd { request: None, actor: "leader".to_owned(), body: Command::Tick });
+    write(raft, leadership, &stamp(leadership, clocks, level), vec![tick]).await?;
+    Ok(())
+}
+
 async fn write(
     raft: &Raft,
     leadership: &Leadership,

@@ -58,31 +58,6 @@ pub async fn until(what: &str, holds: impl Fn() -> bool) {
     }
 }
 
-/// Raises the group to level 2, or says what is in the way once both replicas answer.
-async fn raise(group: [&Running; 2]) -> Result<(), String> {
-    let began = Instant::now();
-    loop {
-        for running in group.iter().filter(|running| running.replica.is_leader()) {
-            match running.replica.raise_level(2).await.map_err(|error| error.to_string()) {
-                Err(what) if !what.contains("a different join token") && began.elapsed() < SOON => {}
-                raised => return raised,
-            }
-        }
-        assert!(began.elapsed() < SOON, "one leads within time");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// A cluster of one at the first release's feature level, as an upgrade leaves it.
-async fn of_level_1(dir: &Path) -> Running {
-    let identity = Identity::new(ClusterId([7; 16]), Stage::Founding);
-    DataDir::lock(dir).expect("a directory").write(&identity).expect("written");
-    let running = start(dir, Mode::Resume, None).await;
-    until("it leads", || running.replica.is_leader()).await;
-    assert_eq!(running.replica.level(), 1);
-    running
-}
-
 pub async fn channel(addr: &str) -> Channel {
     Endpoint::from_shared(format!("http://{addr}")).expect("an address").connect().await.expect("it listens")
 }
@@ -106,7 +81,8 @@ pub fn reason_of(answer: Result<(), Status>) -> String {
 
 /// Compares what is refused with the rules.
 async fn assert_rules(at: &Running) {
-    let (cluster, me, level) = (at.replica.cluster().to_string(), at.replica.id().to_string(), at.replica.level());
+    let cluster = at.replica.cluster().to_string();
+    let me = at.replica.id().to_string();
     let token = at.join_token.expose();
     let (clients, replicas) = (channel(&at.api_addr).await, channel(&at.replica.peer().peer_addr).await);
     let astray =
@@ -125,16 +101,11 @@ async fn assert_rules(at: &Running) {
             true => (&replicas, vec![(CLUSTER, cluster.as_str()), (REPLICA, me.as_str())]),
             false => (&clients, vec![]),
         };
-        let needs = rpc.rule().proof.is_token(level);
+        let needs = rpc.rule().proof == Proof::Token;
         for (shown, right) in [(None, false), (Some("wrong"), false), (Some(""), false), (Some(token), true)] {
             let says: Vec<_> = meant.iter().copied().chain(shown.map(|token| (JOIN_TOKEN, token))).collect();
             let refused = reason_of(call(port, rpc, &says).await) == reason::JOIN_TOKEN_REFUSED.name;
-            assert_eq!(
-                refused,
-                needs && !right,
-                "{rpc:?} at level {level}, token {}",
-                shown.map_or("none", |_| "shown")
-            );
+            assert_eq!(refused, needs && !right, "{rpc:?}, token {}", shown.map_or("none", |_| "shown"));
         }
         let stranger = [(CLUSTER, "00"), (REPLICA, me.as_str()), (JOIN_TOKEN, token)];
         let refusal = call(port, rpc, &stranger).await.expect_err("another cluster is meant");
@@ -150,12 +121,9 @@ async fn assert_rules(at: &Running) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_rpc_enforces_its_access_rule_at_levels_1_and_2() {
+async fn every_rpc_enforces_its_access_rule() {
     let dir = tempfile::tempdir().expect("a directory");
-    let running = of_level_1(&dir.path().join("first")).await;
-    assert_rules(&running).await;
-    running.replica.raise_level(2).await.expect("alone, it knows all programs");
-    until("level 2", || running.replica.level() == 2).await;
+    let running = start(&dir.path().join("first"), Mode::Bootstrap, None).await;
     assert_rules(&running).await;
     running.stop().await;
 }
@@ -457,30 +425,21 @@ async fn a_follower_forwards_caller_identities_and_ignores_forged_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_with_another_join_token_blocks_level_2_and_is_rejected_after_it() {
+async fn a_replica_with_another_join_token_is_rejected() {
     let place = tempfile::tempdir().expect("a directory");
     let (one, two) = (place.path().join("one"), place.path().join("two"));
-    let first = of_level_1(&one).await;
+    let first = start(&one, Mode::Bootstrap, None).await;
     let token = first.join_token.expose().to_owned();
     let second = start(&two, Mode::Join(vec![first.api_addr.clone()]), Some(&token)).await;
     let all_vote = || first.replica.members().iter().filter(|member| member.voter).count() == 2;
     until("both vote", all_vote).await;
     second.stop().await;
 
-    fs::write(two.join("join-token"), "another").expect("written");
-    let second = start(&two, Mode::Resume, None).await;
-    let refusal = raise([&first, &second]).await.expect_err("one would shut the other out");
-    assert!(refusal.contains("a different join token") && !refusal.contains(&token), "{refusal}");
-    second.stop().await;
-
     // Lost, the token is still in `env`, which clients are given.
     fs::remove_file(two.join("join-token")).expect("removed");
-    let env = fs::read_to_string(two.join("env")).expect("written").replace("another", &token);
-    fs::write(two.join("env"), env).expect("written");
     let second = start(&two, Mode::Resume, None).await;
     assert!(second.join_token.is(token.as_bytes()));
-    raise([&first, &second]).await.expect("both have the token");
-    until("both know", || first.replica.level() == 2 && second.replica.level() == 2).await;
+    second.replica.recovered(SOON).await.expect("both have the token");
     second.stop().await;
 
     fs::write(two.join("join-token"), "another").expect("written");

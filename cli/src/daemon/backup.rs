@@ -96,8 +96,7 @@ Unless it was saved with --ca-key, a secure cluster's new replica starts only on
         /// authentication or encryption. Roles and tokens are dropped, and every agent must be restarted
         #[arg(long)]
         open: bool,
-        /// Start no job until you run `ares backup confirm`, so that no job can run twice at once. This raises the cluster
-        /// to the newest feature level
+        /// Start no job until you run `ares backup confirm`, so that no job can run twice at once
         #[arg(long)]
         hold: bool,
     },

@@ -176,9 +176,6 @@ impl Site {
             return true;
         }
         let Some(request) = self.agents[at].core.begin_sync() else { return false };
-        if sync::proves_upgrade(&self.world.state, &request) {
-            self.run(Command::Member { replica: 1, level: statemachine::LEVEL });
-        }
         sync::commands(&self.world.state, node(at), &request).into_iter().for_each(|command| self.run(command));
         let source =
             |_, holder: NodeId| Some(v1::TreeSource { node: (holder.0 - 1).to_string(), ..Default::default() });

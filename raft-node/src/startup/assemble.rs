@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use proto::v1::peer_server::PeerServer;
-use statemachine::State;
+use statemachine::{FLOOR, State};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
@@ -16,7 +16,9 @@ use crate::auth::key_rotation::KeyRotation;
 use crate::auth::layer::AuthLayer;
 use crate::data_dir::copy_detection::DirOrigin;
 use crate::data_dir::identity::{DataDir, Identity, Stage};
-use crate::leadership::{self, Leadership};
+use crate::data_dir::members_file;
+use crate::floor;
+use crate::leadership::{Announcer, Leadership};
 use crate::linearizable_read::Reads;
 use crate::log::Log;
 use crate::log::storage::LogStore;
@@ -69,10 +71,10 @@ pub(crate) async fn assemble(
     let caution = core.start_copy_guard(&inputs.home);
     let is_member = inputs.identity.stage == Stage::Member;
     let acquaintance = PeerDiscovery::new(core.pool.clone(), core.raft.clone(), is_member);
-    let leadership = core.announce_leadership();
+    let clocks = acquaintance.clocks().clone();
+    let leadership = core.announce_leadership(clocks.clone());
     let reads = Reads::new(core.shared.applied());
     let disk_full = core.watch_disk();
-    let clocks = acquaintance.clocks().clone();
     let proposer = core.start_proposer(leadership.clone(), clocks, disk_full.clone(), &callers);
     tokio::spawn(reads.clone().serve(core.raft.clone(), core.pool.clone()));
     let repairer = HistoryRepairer::new(core.shared.clone(), core.pool.clone(), core.raft.metrics());
@@ -90,7 +92,6 @@ pub(crate) async fn assemble(
         raft: core.raft.clone(),
         reads: reads.clone(),
         replica: inputs.identity.replica.to_string(),
-        join_token: inputs.options.join_token.clone(),
         shared: core.shared.clone(),
         caution,
         log: core.log.reader(),
@@ -147,6 +148,9 @@ impl Core {
         // Must come before any write into the directory.
         let origin = detect_origin(options, home).await?;
         let (log, shared) = recovery::recover(options, home, *identity, &pool).await?;
+        if shared.applied().borrow().level < FLOOR {
+            floor::check_peers(&pool, &members_file::load_members(home)).await?;
+        }
         pool.set_boot_ids(crate::data_dir::boots::record(home, crate::data_dir::copy_detection::boot_id()));
         if keys.is_none() && shared.with_state(State::is_secure) {
             return Err(ca_key::missing(&options.dir));
@@ -177,9 +181,11 @@ impl Core {
         caution
     }
 
-    fn announce_leadership(&self) -> watch::Receiver<Option<Leadership>> {
+    fn announce_leadership(&self, clocks: PeerClocks) -> watch::Receiver<Option<Leadership>> {
         let (sender, leadership) = watch::channel(None);
-        tokio::spawn(leadership::announce(self.raft.clone(), self.shared.clone(), sender));
+        let announcer =
+            Announcer { raft: self.raft.clone(), shared: self.shared.clone(), pool: self.pool.clone(), clocks };
+        tokio::spawn(announcer.run(sender));
         leadership
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use proto::{Secret, names, v1};
+use statemachine::FLOOR;
 use tokio::runtime::Handle;
 use trust::Tls;
 
@@ -14,6 +15,7 @@ use super::assemble::{ReplicaInputs, assemble};
 use super::options::{Mode, Options, StartError, group_client, internal, unencrypted};
 use crate::auth::ca_key::{self, Keys};
 use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError, Stage};
+use crate::floor::FloorError;
 use crate::raft::transport::peer_discovery;
 use crate::replica::{Parts, Peer, Replica};
 use crate::runtime::RuntimeGuard;
@@ -181,6 +183,7 @@ async fn load_identity(options: &Options) -> Result<(DataDir, Identity, Option<K
                     return Err(IdentityError::Foreign { path: path(), found: identity.cluster, wanted }.into());
                 }
                 Ok(_) => {}
+                Err(err @ StartError::Floor(_)) => return Err(err),
                 // All replicas may be starting at once, so a member continues without the group's answer.
                 Err(err) if identity.stage == Stage::Member => {
                     tracing::warn!(%err, "no response from the group; starting anyway")
@@ -209,5 +212,9 @@ async fn fetch_cluster_id(addr: &str, token: &Secret, tls: Option<Tls>) -> Resul
         .with_patience(proto::Patience { call: JOIN_TIMEOUT, attempt: JOIN_TIMEOUT });
     let status = client.status(v1::StatusRequest {}).await;
     let status = status.map_err(|source| StartError::Join { addr: addr.to_owned(), source })?;
+    // An old group would make this replica a voter that cannot stay.
+    if status.known_level < u32::from(FLOOR) {
+        return Err(FloorError::OldPeer { addr: addr.to_owned() }.into());
+    }
     status.cluster_id.parse().map_err(|what| StartError::JoinAnswer { addr: addr.to_owned(), what })
 }

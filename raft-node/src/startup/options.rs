@@ -82,6 +82,8 @@ pub enum StartError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
+    Floor(#[from] crate::floor::FloorError),
+    #[error(transparent)]
     Log(#[from] log::LogError),
     #[error(transparent)]
     Storage(#[from] statemachine::storage::StorageError),

@@ -25,7 +25,7 @@ pub struct RestoreOptions {
     pub salt: u64,
     /// Whether to restore a secure cluster as an open one.
     pub opens: bool,
-    /// Whether no job starts until an operator confirms the restore. This raises the cluster to the newest feature level.
+    /// Whether no job starts until an operator confirms the restore.
     pub holds: bool,
 }
 
@@ -55,10 +55,10 @@ pub fn restore_backup(
         [body].into_iter().chain(held).chain(opened).map(|body| Cmd { request: None, actor: "operator".into(), body });
     // Set the position first, so that applying the entry accounts for the time since the backup.
     state.set_applied(options.position);
-    // The new group has no other replica whose binary could be too old for the hold.
-    let level = if options.holds { LEVEL } else { state.meta.level };
     let clock_ms = state.meta.clock_ms;
-    let entry = Entry { level, clock_ms, wall_ms: options.wall_ms, salt: options.salt, cmds: cmds.collect() };
+    // The lost cluster may have reached any level since the backup, and its nodes' records need that level. The new
+    // group has no other replica whose binary could be too old.
+    let entry = Entry { level: LEVEL, clock_ms, wall_ms: options.wall_ms, salt: options.salt, cmds: cmds.collect() };
     let outcomes = state.apply(&entry).unwrap_or_else(|_| unreachable!("this binary knows the level"));
     if let Some(Outcome::Rejected(rejection)) = outcomes.into_iter().next() {
         return Ok(Err(rejection));

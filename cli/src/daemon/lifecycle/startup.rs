@@ -42,7 +42,8 @@ fn failure(error: ServerError) -> Failure {
         // A join that was refused or not answered gets the same exit code as any other call.
         Start(StartError::Join { source, .. }) => Failure::from(source.clone()).code,
         Start(StartError::Identity(IdentityError::Io { .. } | IdentityError::Damaged { .. })) => FAILURE,
-        Start(StartError::Identity(_) | StartError::Twice { .. } | StartError::Removed { .. }) => CONFLICT,
+        Start(StartError::Identity(_) | StartError::Floor(_)) => CONFLICT,
+        Start(StartError::Twice { .. } | StartError::Removed { .. }) => CONFLICT,
         _ => FAILURE,
     };
     let advice = error.advice();
