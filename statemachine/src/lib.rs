@@ -24,6 +24,7 @@ pub mod jobs;
 pub mod keyspace;
 pub mod nodes;
 pub mod record;
+mod replay;
 pub mod services;
 pub mod settings;
 pub mod state;

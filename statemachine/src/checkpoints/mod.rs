@@ -25,7 +25,7 @@ pub const MAX_JOBS_PER_COMMAND: usize = 256;
 const MAX_VERSIONS: usize = 16;
 
 impl Node {
-    fn stores_checkpoints(&self) -> bool {
+    pub(crate) fn stores_checkpoints(&self) -> bool {
         !self.has_agent_before_0_4() && !self.admin.is_revoked()
     }
 }

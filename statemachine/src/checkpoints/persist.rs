@@ -8,7 +8,7 @@ use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, Token};
 use crate::record::VerdictKind::{LaunchJob, LaunchNode};
 use crate::record::{
-    CheckpointSet, CheckpointVersion, Lease, LeasePhase, Node, Part, PersistTrigger, Shard, ShardContent, VersionId,
+    CheckpointSet, CheckpointVersion, Lease, LeasePhase, Part, PersistTrigger, Shard, ShardContent, VersionId,
 };
 use crate::state::State;
 
@@ -78,15 +78,9 @@ impl State {
     /// Whether the node can capture its shard, now or once it is back.
     fn can_capture(&self, id: NodeId) -> bool {
         let Some(node) = self.nodes.get(&id).map(|node| &node.value) else { return false };
-        let has_files = if self.meta.level >= 6 { self.may_have_files(id) } else { has_files_at_level_5(node) };
+        let has_files = if self.meta.level >= 6 { self.may_have_files(id) } else { node.has_files_at_level_5() };
         has_files && !node.has_agent_before_0_5()
     }
-}
-
-/// The released rule, by which old log entries apply: any silence loses the files, until the agent registers again.
-fn has_files_at_level_5(node: &Node) -> bool {
-    let is_silent = node.last_outage.is_some_and(|outage| outage.until_ms.is_none() && outage.epoch == node.epoch);
-    node.stores_checkpoints() && !is_silent
 }
 
 fn has_reported_run(lease: &Lease) -> bool {

@@ -1,17 +1,14 @@
-//! Decides which checkpoint versions are kept. At level 4 it also chooses the nodes that copy their shards.
+//! Decides which checkpoint versions are kept.
 
 use super::silence::SILENCE_TIMEOUT_MS;
 use super::{COPIES, MAX_JOBS_PER_COMMAND};
 use crate::command::Command;
 use crate::id::{JobId, NodeId};
-use crate::nodes::network_domain::Level;
-use crate::record::{CheckpointSet, CheckpointVersion, NodeAdmin, Shard, ShardContent, TaskOutcome, VersionId};
+use crate::record::{CheckpointSet, CheckpointVersion, Shard, ShardContent, TaskOutcome, VersionId};
 use crate::state::{HOUR_MS, State};
 
 /// How long the checkpoints of an unsuccessful job are kept for a resubmission.
 const KEEP_MS: u64 = 7 * 24 * 3_600_000;
-/// Nodes that are compared for one copy.
-const MAX_CANDIDATES: usize = 128;
 
 impl State {
     /// The command that the leader should propose, if any set or hold is out of date.
@@ -71,7 +68,7 @@ impl State {
                 } else if self.meta.level >= 5 {
                     shard.target.filter(|node| self.can_pull(shard, *node) && is_allowed(*node))
                 } else if self.counted_holders(shard, version.was_durable).count() < COPIES {
-                    self.choose_target(job, &set.user, shard)
+                    self.copy_target_at_level_4(job, &set.user, shard)
                 } else {
                     None
                 };
@@ -165,24 +162,5 @@ impl State {
             let Some(node) = self.nodes.get(id) else { return false };
             node.value.stores_checkpoints() && node.value.unreachable_since_ms().is_none_or(is_recent)
         })
-    }
-
-    /// Keeps a usable target. Otherwise prefers a node that is in service, and then one in another rack.
-    fn choose_target(&self, job: JobId, user: &str, shard: &Shard) -> Option<NodeId> {
-        let source = *shard.holders.iter().find(|node| self.serves_checkpoints(**node))?;
-        let is_usable =
-            |id: &NodeId| !shard.holders.contains(id) && !shard.failed.contains(id) && self.serves_checkpoints(*id);
-        if let Some(target) = shard.target.filter(is_usable) {
-            return Some(target);
-        }
-        let rack = self.nodes.get(&source)?.value.domain(Level::Rack);
-        let nodes = self.nodes.range(source..).chain(self.nodes.range(..source));
-        let best = nodes.filter(|(id, _)| is_usable(id)).take(MAX_CANDIDATES).min_by_key(|(id, node)| {
-            let node = &node.value;
-            let spread =
-                xxhash_rust::xxh3::xxh3_64_with_seed([source.0, id.0].map(u32::to_le_bytes).as_flattened(), job.0);
-            (node.lacks.contains(user), node.admin != NodeAdmin::Ready, node.domain(Level::Rack) == rack, spread)
-        });
-        best.map(|(id, _)| *id)
     }
 }

@@ -13,7 +13,7 @@ pub const DEFAULT_MAX_PENDING_PER_USER: u64 = 100_000;
 /// Levels in the tree of tenants.
 pub const MAX_TENANT_DEPTH: usize = 8;
 /// Steps in which past usage decays over one half-life.
-const DECAY_STEPS: u64 = 256;
+pub(crate) const DECAY_STEPS: u64 = 256;
 
 impl Usage {
     /// The usage at a later time, if `used` was in use since it was last counted.
@@ -25,22 +25,6 @@ impl Usage {
             decay(self.gpu_ms, steps).saturating_add(gpu_use(used, |gpus| decayed_use(gpus, since_ms, step_ms)));
         self.core_ms = decay(self.core_ms, steps).saturating_add(decayed_use(used.cores.into(), since_ms, step_ms));
         self.at_ms = self.at_ms.max(now_ms);
-        // The rest of a step counts towards the next one.
-        self.decayed_ms = self.decayed_ms.saturating_add(steps.saturating_mul(step_ms));
-        self
-    }
-
-    /// [`Usage::at`] as it is below feature level 2: a long job's use decays as if all of it had come at the job's
-    /// start.
-    fn at_first(mut self, now_ms: u64, used: &Amounts, half_life_ms: u64) -> Self {
-        let since = now_ms.saturating_sub(self.at_ms);
-        self.gpu_ms = self.gpu_ms.saturating_add(used.all_gpus().saturating_mul(since));
-        self.core_ms = self.core_ms.saturating_add(u64::from(used.cores).saturating_mul(since));
-        self.at_ms = self.at_ms.max(now_ms);
-        let step_ms = (half_life_ms / DECAY_STEPS).max(1);
-        let steps = now_ms.saturating_sub(self.decayed_ms) / step_ms;
-        self.gpu_ms = decay(self.gpu_ms, steps);
-        self.core_ms = decay(self.core_ms, steps);
         // The rest of a step counts towards the next one.
         self.decayed_ms = self.decayed_ms.saturating_add(steps.saturating_mul(step_ms));
         self
@@ -64,7 +48,7 @@ fn decayed_use(used: u64, since_ms: u64, step_ms: u64) -> u64 {
 }
 
 /// `value` x 2^(-steps / 256), rounded down.
-fn decay(value: u64, steps: u64) -> u64 {
+pub(crate) fn decay(value: u64, steps: u64) -> u64 {
     /// 2^(-1/2), 2^(-1/4) .. 2^(-1/256) in units of 2^-32.
     const ROOTS: [u64; 8] = [
         3_037_000_499,
@@ -333,7 +317,7 @@ impl State {
     /// A function for a tenant's usage as of the state's clock.
     pub fn usage_now(&self) -> impl Fn(&Tenant) -> Usage + use<> {
         let (now_ms, half_life_ms) = (self.meta.real_ms(), self.meta.settings.usage_half_life_ms);
-        let at = if self.meta.level >= 2 { Usage::at } else { Usage::at_first };
+        let at = if self.meta.level >= 2 { Usage::at } else { Usage::at_level_1 };
         move |tenant| at(tenant.usage, now_ms, &tenant.held(), half_life_ms)
     }
 
@@ -393,7 +377,7 @@ mod tests {
         let one = Usage::default().at(month, &gpus(8), HALF);
         let many = (1..=54 * 24).fold(Usage::default(), |usage, hour| usage.at(hour * 3_600_000, &gpus(8), HALF));
         assert!(one.gpu_ms.abs_diff(many.gpu_ms) < one.gpu_ms / 500, "{one:?} {many:?}");
-        let first = Usage::default().at_first(month, &gpus(8), HALF);
+        let first = Usage::default().at_level_1(month, &gpus(8), HALF);
         assert!(first.gpu_ms * 20 < one.gpu_ms, "{first:?}");
     }
 
