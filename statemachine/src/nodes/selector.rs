@@ -270,6 +270,11 @@ impl Node {
         self.has_agent_before_0_6() || self.version == "0.6.0"
     }
 
+    /// All that [`Selector::refusal`] asks about the agent's version. Selectors treat nodes alike that agree in this.
+    pub fn agent_limits(&self) -> [bool; 4] {
+        [self.has_old_agent(), self.has_agent_before_0_4(), self.has_agent_before_0_5(), self.has_agent_before_0_7()]
+    }
+
     /// Whether the node has a working container runtime.
     pub fn runs_containers(&self) -> bool {
         self.labels.contains_key(CONTAINERS)

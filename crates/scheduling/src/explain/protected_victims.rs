@@ -94,9 +94,7 @@ impl ProtectionExpiry {
 pub(crate) fn without_timed_protection(state: &State) -> State {
     let mut open = state.clone();
     open.meta.settings.planning.min_run_ms = 0;
-    if state.meta.level >= 2 {
-        open.meta.settings.planning.preemptions = u32::MAX;
-    }
+    open.meta.settings.planning.preemptions = u32::MAX;
     open
 }
 

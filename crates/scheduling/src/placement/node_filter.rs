@@ -37,7 +37,7 @@ impl AllowedNodes {
 }
 
 /// What selectors ask of a node beside its name: its labels, the accounts and things that it lacks, its devices,
-/// its GPU sizes and whether its agent is old.
+/// its GPU sizes and what its agent is too old for.
 type NodeAttributes = (BTreeMap<String, String>, BTreeSet<String>, Counts, BTreeSet<(GpuTypeId, u32)>, [bool; 4]);
 
 /// All nodes indexed by the attributes that selectors test.
@@ -108,11 +108,5 @@ impl AttributeIndex {
 }
 
 fn attributes_of(node: &Node) -> NodeAttributes {
-    (
-        node.labels.clone(),
-        node.lacks.clone(),
-        node.devices.counts(),
-        node.gpu_sizes(),
-        [node.has_old_agent(), node.has_agent_before_0_4(), node.has_agent_before_0_5(), node.has_agent_before_0_7()],
-    )
+    (node.labels.clone(), node.lacks.clone(), node.devices.counts(), node.gpu_sizes(), node.agent_limits())
 }

@@ -43,7 +43,7 @@ impl Cost {
             return Self(smallvec![(lowest, LostWork { leases: 1, ..LostWork::default() })]);
         }
         let guarantees = if lease.amounts.gpu_milli.is_empty() { 0 } else { rights.guarantees_shared_with(job) };
-        // Below level 6 the preemption priority is the user's own number, which must not shield the job.
+        // A priority above that of the job's class is the user's own number, which must not shield the job.
         let priority = job.spec.priority.min(state.class_value(job));
         let loss = state.loss(lease);
         let work = LostWork { gpu_ms: loss.gpu_ms, core_ms: loss.core_ms, leases: 1 };

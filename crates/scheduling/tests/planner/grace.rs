@@ -56,8 +56,6 @@ fn a_long_grace_period_counts_against_the_maximum_time_limit() {
     assert_eq!(site.state.jobs.get(&id).unwrap().value.spec.limit_ms, 40 * MINUTE);
     let update = UpdateJob { job: id, limit_ms: Some(HOUR), ..UpdateJob::default() };
     assert_eq!(refusal(&mut site, Command::UpdateJob(update)), Some(Code::InvalidSpec));
-    site.state.meta.level = 3;
-    assert_eq!(refusal(&mut site, Command::SubmitJob(job(HOUR, HOUR).into())), None);
 }
 
 #[test]

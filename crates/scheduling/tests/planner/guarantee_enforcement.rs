@@ -424,18 +424,6 @@ fn why_names_the_guarantees_that_protect_preemptible_jobs() {
 }
 
 #[test]
-fn why_explains_the_stricter_preemption_rule_below_feature_level_2() {
-    let mut groups = Groups::equal();
-    groups.site.state.meta.level = 1;
-    let gang = groups.submit("vision", whole(6), 0);
-    let notebook = groups.submit("speech", gpus(1), 0);
-    groups.tells(
-        notebook,
-        &format!("job {gang} on n1 is borrowing, but preempting it would take vision below its guarantee"),
-    );
-}
-
-#[test]
 fn a_guaranteed_job_is_not_preempted_because_a_later_job_borrows() {
     let mut groups = Groups::new(3, [16, 8, 1]);
     let gang = groups.submit("vision", whole(2), 0);
@@ -572,15 +560,12 @@ proptest! {
     fn a_job_within_its_guarantee_starts_or_reports_why_not(
         nodes in 1..=4usize,
         guarantees in proptest::array::uniform3(prop_oneof![Just(0u32), Just(4), Just(8), Just(16)]),
-        (preemptions, min_run, level) in (0..4u32, 0..4u64, 0..6u8),
+        (preemptions, min_run) in (0..4u32, 0..4u64),
         jobs in proptest::collection::vec((0..4usize, 0..7usize, 0..3u64, 0..8u8), 4..20),
     ) {
         let mut groups = Groups::new(nodes, guarantees);
         let min_run_ms = if min_run == 0 { 10 * MINUTE } else { 0 };
         groups.site.policy(SetPolicy { preemptions: Some(preemptions), min_run_ms: Some(min_run_ms), ..SetPolicy::default() });
-        if level == 0 {
-            groups.site.state.meta.level = 1;
-        }
         let mut all = Vec::new();
         for (group, size, hours, what) in jobs {
             let shape = [gpus(1), gpus(2), gpus(7), gpus(8), whole(2), whole(3), on("n1", gpus(1))][size].clone();
@@ -606,7 +591,7 @@ proptest! {
                 prop_assert!(!line.contains("preemption is off") || preemptions == 0, "{}", line);
                 prop_assert!(!line.contains("no more preemption is needed"), "nothing is ending: {}", line);
                 let is_vague = line.contains("nodes cannot all be freed at once") || line.contains("is borrowing, but");
-                prop_assert!(!is_vague || level == 0, "{}", line);
+                prop_assert!(!is_vague, "{}", line);
                 for (token, lease) in state.leases.iter() {
                     let named = format!("job {} on ", lease.value.task.job);
                     let claims = line.split(';').any(|part| part.contains(&named) && part.contains("within the"));

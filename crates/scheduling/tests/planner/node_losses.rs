@@ -192,21 +192,18 @@ fn a_node_that_was_down_before_excuses_nothing() {
 }
 
 #[test]
-fn lost_nodes_hold_no_gang_and_nothing_below_level_6() {
-    for (level, shape) in [(statemachine::LEVEL, on_nodes(2).gpus(1)), (5, gpus(1))] {
-        let mut lab = Lab::new(6);
-        lab.site.state.meta.level = level;
-        let job = lab.site.submit(shape, 0, &[]);
-        for _ in 0..6 {
-            lab.run();
-            let (token, node) = lab.lease_of(job).unwrap();
-            lab.crash(&[node]);
-            // A gang's other node releases its part.
-            let parts = lab.site.state.leases.get(&token).map(|lease| lease.value.parts[1].node);
-            parts.into_iter().for_each(|other| lab.expire_leases(other));
-        }
-        assert_eq!((lab.lost_attempts(job), lab.site.state.is_suspect(job)), (6, false));
+fn lost_nodes_hold_no_gang() {
+    let mut lab = Lab::new(6);
+    let job = lab.site.submit(on_nodes(2).gpus(1), 0, &[]);
+    for _ in 0..6 {
+        lab.run();
+        let (token, node) = lab.lease_of(job).unwrap();
+        lab.crash(&[node]);
+        // A gang's other node releases its part.
+        let parts = lab.site.state.leases.get(&token).map(|lease| lease.value.parts[1].node);
+        parts.into_iter().for_each(|other| lab.expire_leases(other));
     }
+    assert_eq!((lab.lost_attempts(job), lab.site.state.is_suspect(job)), (6, false));
 }
 
 #[test]

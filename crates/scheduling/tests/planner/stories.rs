@@ -410,7 +410,7 @@ fn a_large_plan_is_split_into_commands_of_bounded_size() {
     assert_eq!(joined, plan.places);
     for command in &commands {
         let cmd = statemachine::Cmd { request: None, actor: String::new(), body: Command::Plan(command.clone()) };
-        let entry = Entry { level: 1, clock_ms: 0, wall_ms: 0, salt: 0, cmds: vec![cmd] };
+        let entry = Entry { level: statemachine::LEVEL, clock_ms: 0, wall_ms: 0, salt: 0, cmds: vec![cmd] };
         let bytes = encode_entry(&entry).len();
         assert!(bytes <= 121 << 10, "{bytes} bytes");
     }

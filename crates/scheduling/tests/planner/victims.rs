@@ -81,14 +81,11 @@ fn a_guaranteed_job_does_not_stop_together_with_its_tenants_borrowing_job() {
 }
 
 #[test]
-fn a_users_own_number_shields_a_job_only_below_level_6() {
-    for (level, is_shielded) in [(5, true), (6, false)] {
-        let mut site = site(1, &[]);
-        site.state.meta.level = level;
-        run(&mut site, "default", gpus(8), 1_000, 1);
-        site.submit_of("high", "default", gpus(8));
-        assert_eq!(preempt(&mut site).is_empty(), is_shielded, "level {level}");
-    }
+fn a_users_own_number_does_not_shield_a_job() {
+    let mut site = site(1, &[]);
+    run(&mut site, "default", gpus(8), 1_000, 1);
+    site.submit_of("high", "default", gpus(8));
+    assert!(!preempt(&mut site).is_empty());
 }
 
 #[test]

@@ -338,7 +338,7 @@ impl Requirements {
         text
     }
 
-    /// Released clients parse "among 0 of" and "by --constraint": see `vocabulary::compat::unsatisfied_constraint`.
+    /// Clients parse "among 0 of" and "by --constraint": see `vocabulary::compat::unsatisfied_constraint`.
     fn allowed_by(&self, options: &str) -> String {
         let count = self.allowed.map_or_else(|| "the".to_owned(), |(allowed, all)| format!("{allowed} of {all}"));
         format!("{} among {count} nodes allowed by {options}", Self { allowed: None, ..self.clone() })

@@ -168,7 +168,7 @@ impl<'a> PendingJob<'a> {
                     "no more preemption is needed: it waits for jobs that are stopping or ahead in the queue".to_owned()
                 }
                 // Jobs that borrow can always end together, so one that does not is in the way.
-                None if reach == Reach::Any && self.state.meta.level >= 2 => self.by_nodes(Reach::Borrowed),
+                None if reach == Reach::Any => self.by_nodes(Reach::Borrowed),
                 None => "its nodes cannot all be freed at once: other tenants would lose more than they borrow, or \
                      other jobs preempt first"
                     .to_owned(),
