@@ -26,7 +26,7 @@ pub struct Checkpoint {
     pub request_id: [u8; 16],
     pub path: String,
     pub step: u64,
-    /// Set for a managed checkpoint. Agents up to 0.3.0 ignore it.
+    /// Set for a managed checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<VersionRequest>,
 }

@@ -91,8 +91,7 @@ pub fn variables(name: &str, lease: &v1::DesiredLease, body: &v1::JobBody, local
     // Each rank is what srun calls a task, unless the job is a batch script.
     let are_tasks = !once && !body.no_rank_variables;
     let nodes = lease.nodes.max(1);
-    // Leaders up to 0.5.0 send only `peers`.
-    let job_nodes = lease.job_nodes.clone().unwrap_or_else(|| compress_nodes(&lease.peers));
+    let job_nodes = lease.job_nodes.clone().unwrap_or_default();
     let node_list = if job_nodes.hostlist.is_empty() { name.to_owned() } else { job_nodes.hostlist };
     let own_cores = lease.cores_by_numa.iter().sum::<u32>().max(1);
     let cores: Vec<u32> =
@@ -219,7 +218,7 @@ mod tests {
             node_rank: 1,
             nodes: 2,
             cores_by_numa: vec![4, 4],
-            peers: vec![peer("n1"), peer("n2")],
+            job_nodes: Some(compress_nodes(&[peer("n1"), peer("n2")])),
             ..Default::default()
         }
     }
@@ -251,13 +250,11 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_of_a_jobs_nodes_give_the_same_variables() {
+    fn a_jobs_nodes_and_their_cores_are_listed_in_slurms_short_forms() {
         let nodes = [("n1", 8), ("n2", 8), ("gpu", 0), ("n3", 4)];
         let peers = Vec::from(nodes.map(|(node, cores)| v1::JobMachine { node: node.into(), cores }));
-        let short = v1::DesiredLease { nodes: 4, job_nodes: Some(compress_nodes(&peers)), peers: vec![], ..lease() };
-        let long = v1::DesiredLease { nodes: 4, peers, ..lease() };
-        let [short, long] = [short, long].map(|lease| rank_variables(&lease, true, &[(TASK_SLOTS, SLOTS_BY_CORES)]));
-        assert_eq!(short, long);
+        let lease = v1::DesiredLease { nodes: 4, job_nodes: Some(compress_nodes(&peers)), ..lease() };
+        let short = rank_variables(&lease, true, &[(TASK_SLOTS, SLOTS_BY_CORES)]);
         assert_eq!(short["SLURM_JOB_NODELIST"], "n[1-2],gpu,n3");
         assert_eq!([&short["SLURM_JOB_CPUS_PER_NODE"], &short["SLURM_TASKS_PER_NODE"]], ["8(x2),1,4"; 2]);
     }

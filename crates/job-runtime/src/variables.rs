@@ -92,5 +92,5 @@ pub const RANK_VARIABLES: [&str; 5] = ["RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCA
 pub const SEARCH_PATHS: [&str; 7] =
     ["PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "LD_PRELOAD", "LIBRARY_PATH", "CPATH", "PKG_CONFIG_PATH"];
 
-/// Marks an entry of a search path that the agent makes absolute. For agents up to 0.3.0 it is a valid relative path.
+/// Marks an entry of a search path that the agent makes absolute.
 pub const START_DIR_PREFIX: &str = "././";

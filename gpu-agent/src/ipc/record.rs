@@ -537,7 +537,7 @@ impl Pid {
     }
 }
 
-/// CPU time of the shim's earlier ranks, which the kernel includes in its total. Only shims of release 0.2.0 have any.
+/// CPU time of the shim's earlier ranks, which the kernel includes in its total. Only shims of an earlier release have any.
 pub fn earlier_cpu_ms(dir: &Path) -> u64 {
     let text = fs::read_to_string(dir.join(PID)).unwrap_or_default();
     text.lines().next().and_then(|line| line.split(' ').nth(2)?.parse().ok()).unwrap_or(0)

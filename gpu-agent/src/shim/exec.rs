@@ -444,7 +444,7 @@ fn classify_failure(spec: &Spec, step: u8, errno: Errno, explanation: &str) -> F
             | Errno::EINVAL
             | Errno::ELIBBAD,
         ) => job(format!("command {program:?} can't be executed: {error}")),
-        // Below feature level 4 this text can become the node's public reason, so it names no path.
+        // The node is at fault, so this text names no path of the job.
         (STEP_EXEC, Errno::ENOMEM | Errno::EAGAIN | Errno::ENFILE) => {
             Failure::node_fault(format!("starting the command: {error}"))
         }

@@ -263,7 +263,7 @@ async fn expired_attempt_directories_are_removed_unless_still_in_use() {
         leader.exits(token).await;
     }
     site.kill_agent();
-    leader.state().pinned = Some(vec![lease(52).job_id]);
+    leader.state().pinned = vec![lease(52).job_id];
     let mut site = site.and(&["keep=1500"]);
     site.start(&leader.addr);
     leader.registered(2).await;
@@ -271,7 +271,7 @@ async fn expired_attempt_directories_are_removed_unless_still_in_use() {
     leader.started(56).await;
     crate::test_node::until("a newer attempt is removed", || !site.rank_dir(55, 0).exists()).await;
     assert!(site.rank_dir(52, 0).exists(), "it is an input");
-    leader.state().pinned = None;
+    leader.state().pinned.clear();
     crate::test_node::until("old attempts are removed", || (51..=55).all(|token| !site.rank_dir(token, 0).exists()))
         .await;
     assert!(site.rank_dir(56, 0).exists(), "it runs");

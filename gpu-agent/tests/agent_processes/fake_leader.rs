@@ -56,8 +56,8 @@ pub struct State {
     pub members: String,
     /// Other nodes have what agents lack.
     pub elsewhere: bool,
-    /// Jobs whose results are inputs; `None` acts as a leader of release 0.3.0.
-    pub pinned: Option<Vec<u64>>,
+    /// Jobs whose results are inputs.
+    pub pinned: Vec<u64>,
     bodies: BTreeMap<u64, v1::JobBody>,
     leases: BTreeMap<String, Vec<v1::DesiredLease>>,
     nodes: Vec<(Vec<u8>, String)>,
@@ -231,7 +231,7 @@ impl Inputs for Leader {
     }
 
     async fn list_pinned(&self, _: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {
-        let job_ids = self.state().pinned.clone().ok_or_else(|| Status::unimplemented("unknown method"))?;
+        let job_ids = self.state().pinned.clone();
         Ok(Response::new(v1::PinnedJobs { job_ids, tokens: Vec::new() }))
     }
 }
@@ -337,20 +337,22 @@ impl Agents for Leader {
 
     async fn sync_checkpoints(
         &self,
-        _: Request<v1::SyncCheckpointsRequest>,
+        request: Request<v1::SyncCheckpointsRequest>,
     ) -> Result<Response<v1::SyncCheckpointsReply>, Status> {
-        Err(Status::unimplemented("like release 0.3.0"))
+        // It manages no checkpoints.
+        let statuses = vec![v1::SnapshotStatus::default(); request.get_ref().requests.len()];
+        Ok(Response::new(v1::SyncCheckpointsReply { statuses, max_bytes: u64::MAX, ..Default::default() }))
     }
 
     async fn sync_job_checkpoints(
         &self,
-        _: Request<v1::SyncCheckpointsRequest>,
+        request: Request<v1::SyncCheckpointsRequest>,
     ) -> Result<Response<v1::SyncCheckpointsReply>, Status> {
-        Err(Status::unimplemented("like release 0.5.0"))
+        self.sync_checkpoints(request).await
     }
 
     async fn pin_image(&self, _: Request<v1::PinImageRequest>) -> Result<Response<v1::PinImageReply>, Status> {
-        Err(Status::unimplemented("like release 0.6.0"))
+        Err(Status::unimplemented("like the previous release"))
     }
 
     async fn seek(&self, _: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {

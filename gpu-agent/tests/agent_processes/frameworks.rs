@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use proto::v1::{self, DesiredLease};
 
-use crate::fake_leader::{Leader, lease};
+use crate::fake_leader::{Leader, lease, reports_for};
 use crate::test_node::TestNode;
 use crate::tests;
 
@@ -238,11 +238,15 @@ async fn run(
             ttl_ms: 600_000,
             master_addr: "127.0.0.1".into(),
             master_port: u32::from(port),
+            go: line.nodes == 1,
             gpu_uuids: gpus.clone(),
             gpus_per_rank: 2 / line.ranks,
             ..lease(token)
         };
         leader.grant(&site.name, part, &[]);
+    }
+    if line.nodes > 1 {
+        open_barrier(leader, &sites[..line.nodes as usize], token).await;
     }
     let mut rank_lines = Vec::new();
     let began = Instant::now();
@@ -260,4 +264,23 @@ async fn run(
     }
     rank_lines.sort_unstable();
     rank_lines
+}
+
+/// Lets a gang start on the port that rank 0's agent has reserved.
+async fn open_barrier(leader: &Leader, sites: &[TestNode], token: u64) {
+    let reserved = leader.until("a reserved port", |state| {
+        reports_for(state, token).find_map(|what| match what {
+            v1::report_item::What::Prepared(prepared) if prepared.port != 0 => Some(prepared.port),
+            _ => None,
+        })
+    });
+    let port = reserved.await;
+    for site in sites {
+        leader.change(&site.name, |leases| {
+            for lease in leases.iter_mut().filter(|lease| lease.token == token) {
+                lease.go = true;
+                lease.master_port = port;
+            }
+        });
+    }
 }

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use proto::v1::{DesiredLease, GpuFacts, GpuHealthFact, JobBody};
+use proto::v1::{DesiredLease, Finding, GpuFacts, GpuHealthFact, JobBody};
 
 use crate::basics::say;
 use crate::fake_leader::{Leader, State, lease};
@@ -63,8 +63,8 @@ async fn a_job_failure_after_an_ecc_error_is_attributed_to_the_gpu() {
     let fact = wait_for_health(&leader, 2, "QUARANTINED").await;
     assert!(fact.end_lease && fact.reason.ends_with(&format!("ares gpu reset {}", gpus[2].uuid)), "{fact:?}");
     std::fs::write(go, "").unwrap();
-    assert_eq!(leader.exits(701).await[0].cause, "GPU_FAULT");
-    assert_eq!(leader.exits(702).await[0].cause, "OWN");
+    assert_eq!(consumed(&leader, 701).await.finding(), Finding::Gpu);
+    assert_eq!(consumed(&leader, 702).await.finding(), Finding::Unspecified);
     assert!(leader.state().health.iter().all(|fact| fact.slot == 2));
 }
 

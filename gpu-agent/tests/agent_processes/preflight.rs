@@ -93,7 +93,6 @@ async fn ranks_that_cannot_reach_rank_0_do_not_start() {
         leases[0].go = true;
         leases[0].master_addr = "127.0.0.1".into();
         leases[0].master_port = port.into();
-        leases[0].master_waits = true;
     });
     let failed = leader.failure(821).await;
     assert!(failed.unreached && failed.why.contains(&format!("127.0.0.1:{port}")), "{failed:?}");

@@ -105,7 +105,7 @@ pub struct ShimSocket {
 }
 
 impl ShimSocket {
-    /// `None` under a shim up to release 0.4.0, and in a step's container that lacks the directory.
+    /// `None` under some shims of earlier releases, and in a step's container that lacks the directory.
     pub fn find(rank_dir: &Path) -> Option<Self> {
         rank_dir.join(SOCKET).exists().then(|| Self { rank_dir: rank_dir.to_owned() })
     }

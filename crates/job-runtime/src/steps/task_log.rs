@@ -66,7 +66,7 @@ pub struct Task {
     pub step_size: StepSize,
 }
 
-/// What the tasks of a step may use on all nodes. All 0 from an srun up to release 0.5.0.
+/// What the tasks of a step may use on all nodes. All 0 in logs of earlier releases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepSize {
     pub cores: u32,
@@ -83,7 +83,7 @@ pub struct TaskUsage {
     pub peak_mem_mib: u64,
 }
 
-/// The payload of an exit. Shims up to release 0.5.0 read it as a [`TaskExit`].
+/// The payload of an exit. Running shims of earlier releases may read it as a [`TaskExit`].
 #[derive(Serialize, Deserialize)]
 struct ExitReport {
     #[serde(flatten)]
@@ -147,7 +147,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Fails under a shim up to release 0.3.0.
+    /// Fails under some shims of earlier releases.
     pub fn start(rank_dir: &Path, task: &Task) -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
         with_address(rank_dir, SOCKET, |address| socket.connect(address))?;

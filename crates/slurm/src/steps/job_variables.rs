@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use job_runtime::slurm_env::variables;
+use job_runtime::slurm_env::{compress_nodes, variables};
 use proto::v1;
 
 /// Variables for the job's own processes, which describe one node or task.
@@ -16,7 +16,7 @@ pub fn of_job(job: &v1::Job, spec: &v1::JobSpec) -> BTreeMap<String, String> {
         job_id: job.id,
         job_name: spec.name.clone(),
         nodes: job.parts.len() as u32,
-        peers: job.parts.iter().map(peer).collect(),
+        job_nodes: Some(compress_nodes(&Vec::from_iter(job.parts.iter().map(peer)))),
         ..Default::default()
     };
     let body = spec.body.clone().unwrap_or_default();

@@ -9,7 +9,6 @@ use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response};
 use proto::{Client, Error, v1};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, block_in_place};
-use tonic::Code;
 use vocabulary::checkpoint::is_checkpoint_path;
 
 use super::core::{Action, Core, Key, OperationError, SEAL_RETRY_INTERVAL_MS, is_open, key_of};
@@ -195,7 +194,6 @@ impl Driver {
                             self.waiters.extend(self.in_flight.take().into_iter().flatten());
                             return None;
                         }
-                        self.store.trees.allow_holes(reply.allows_holes);
                         let (sent, needed_bytes) = (request.inputs.unwrap_or_default(), self.core.needed_bytes());
                         for action in self.inputs.end_sync(&sent, reply, conditions, needed_bytes) {
                             self.act_on_input(action);
@@ -258,7 +256,7 @@ impl Driver {
         }
     }
 
-    /// `None` if the request is invalid, or an agent of 0.2.0 or earlier started the attempt.
+    /// `None` if the request is invalid, or the attempt's record, from an earlier release, lacks the lease.
     fn shard(&self, token: u64, checkpoint: &Checkpoint) -> Option<v1::Shard> {
         let request = checkpoint.snapshot.as_ref().filter(|request| is_checkpoint_path(&request.path))?;
         let persists = self.attempts.path_to_capture(token).is_some();
@@ -375,17 +373,10 @@ impl Driver {
             if is_retry {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            let reply = match request.only_jobs.is_empty() {
-                true => client.sync_checkpoints(request.clone()).await,
-                false => client.sync_job_checkpoints(request.clone()).await,
-            };
-            let reply = match reply {
-                // A leader up to 0.3.0 manages no checkpoints. One up to 0.5.0 takes only full reports.
-                Err(Error::Refused { code: Code::Unimplemented, .. }) => {
-                    let statuses = vec![v1::SnapshotStatus::default(); request.requests.len()];
-                    Ok(v1::SyncCheckpointsReply { statuses, max_bytes: u64::MAX, ..Default::default() })
-                }
-                reply => reply,
+            let reply = if request.only_jobs.is_empty() {
+                client.sync_checkpoints(request.clone()).await
+            } else {
+                client.sync_job_checkpoints(request.clone()).await
             };
             let _ = events.send(Event::Synced(request.into(), reply.map(Arc::new)));
         });

@@ -12,7 +12,7 @@ use crate::agent::data_dir::retention::DAY_MS;
 
 /// As long as the checkpoint of an unsuccessful job is kept.
 pub(super) const KEEP_MS: u64 = 7 * 24 * 3_600_000;
-/// As many as the cluster keeps of one job. A leader of release 0.4.0 calls nothing obsolete, so each save adds one.
+/// As many as the cluster keeps of one job.
 pub const MAX_VERSIONS_PER_JOB: usize = 6;
 
 const EVICTION_INTERVAL_MS: u64 = 10_000;

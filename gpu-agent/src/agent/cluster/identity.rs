@@ -59,7 +59,7 @@ pub enum Error {
 const REPLICA_IDENTITY_FILE: &str = "IDENTITY";
 const REPLICAS_LOCK: &str = "LOCK";
 
-/// Refuses a replica's directory, unless an agent has used it before: release 0.1.0 allowed that.
+/// Refuses a replica's directory, unless an agent has used it before: an earlier release allowed that.
 pub fn refuse_replicas(dir: &Path) -> Result<(), Error> {
     let is_replicas = [REPLICA_IDENTITY_FILE, REPLICAS_LOCK].iter().all(|name| dir.join(name).is_file());
     if is_replicas && !dir.join(MACHINE).exists() { Err(Error::Replicas(dir.to_owned())) } else { Ok(()) }

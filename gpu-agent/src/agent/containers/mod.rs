@@ -360,7 +360,7 @@ impl Containers {
     }
 
     fn made(&self, token: u64, node_id: u32, image: &str, body: &v1::JobBody) -> Result<ContainerRoot, Failure> {
-        // A replica of an earlier release may have accepted it.
+        // The job may have been stored by a release that did not check it.
         if let Some(why) = proto::image::fault(&body.image) {
             return Err(Failure { node_fault: false, is_permanent: true, why: format!("image: {why}") });
         }

@@ -44,7 +44,7 @@ impl Containers {
         loop {
             match self.0.runtime.block_on(self.0.client.pin_image(request.clone())) {
                 Ok(reply) => return Ok(reply.pin),
-                // A leader of 0.6.0 records none.
+                // A leader of the previous release records none.
                 Err(proto::Error::Refused { code: Code::Unimplemented, .. }) => return Ok(None),
                 Err(error) if matches!(error, proto::Error::Refused { .. }) || !self.wants(request.token) => {
                     return Err(Failure::node_fault(format!("cannot agree on the version of its image: {error}")));

@@ -179,8 +179,6 @@ pub enum Action {
         nodes: u32,
         master_addr: String,
         master_port: u32,
-        /// As in [`v1::DesiredLease`].
-        master_waits: bool,
         server_port: u32,
     },
     Stop {

@@ -33,9 +33,9 @@ pub enum Probe {
 /// Only the best finding is kept: the first in the order of [`Finding`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
-    /// Whether the leader takes findings into account; `None` until a restarted agent has heard from it.
-    is_enabled: Option<bool>,
-    /// The part was seen running before that was known, so a crash in that time is probed.
+    /// False until a restarted agent has heard of the lease from the leader.
+    has_lease: bool,
+    /// The part was seen running before then, so a crash in that time is probed.
     is_adopted: bool,
     /// The attempt has failed, here or on another node.
     has_failed: bool,
@@ -70,7 +70,7 @@ impl Inspection {
 
     /// Takes the leader's latest description of the lease.
     pub fn update(&mut self, lease: &DesiredLease) {
-        self.is_enabled = Some(lease.inspect);
+        self.has_lease = true;
         self.is_adopted &= self.is_pending();
         self.has_failed |= lease.stop == FAILED;
         if self.peer.is_none() && lease.first_rank > 0 && lease.master_port > 0 {
@@ -97,8 +97,8 @@ impl Inspection {
             self.finding.take_if(|(_, seen)| now.saturating_sub(*seen) > CONDITION_TTL_MS);
         }
         self.has_failed |= has_failed;
-        self.is_adopted |= is_alive && self.is_enabled.is_none();
-        let may_probe = self.is_adopted || self.is_enabled == Some(true);
+        self.is_adopted |= is_alive && !self.has_lease;
+        let may_probe = self.is_adopted || self.has_lease;
         if !self.has_failed || !may_probe {
             return Vec::new();
         }
@@ -129,7 +129,7 @@ impl Inspection {
 
     /// When [`Self::watch_peer`] is next due.
     pub fn watch_at(&self) -> Option<u64> {
-        let is_needed = self.is_enabled != Some(false) && self.peer.is_some() && !self.has_failed;
+        let is_needed = self.peer.is_some() && !self.has_failed;
         (is_needed && !self.is_pending()).then_some(self.next_watch)
     }
 
@@ -158,8 +158,8 @@ impl Inspection {
         matches!(self.finding, Some((Finding::Gpu, _)))
     }
 
-    /// Below feature level 4, a GPU fault must be reported as the cause of the exits.
+    /// Until the agent has heard of the lease, it reports a GPU fault as the cause of the exits.
     pub fn overrides_exit_cause(&self) -> bool {
-        self.is_enabled != Some(true) && self.has_gpu_fault()
+        !self.has_lease && self.has_gpu_fault()
     }
 }

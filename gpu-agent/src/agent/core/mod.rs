@@ -697,7 +697,6 @@ impl Core {
                             nodes: lease.nodes,
                             master_addr: lease.master_addr.clone(),
                             master_port: lease.master_port,
-                            master_waits: lease.master_waits,
                             server_port: lease.server_port,
                         });
                     }

@@ -87,7 +87,7 @@ pub struct AttemptRecord {
     /// The job's owner; empty if an older release started the attempt.
     #[serde(default)]
     pub user: String,
-    /// For the site's checks after the attempt, like the next. Releases up to 0.5.0 recorded neither.
+    /// For the site's checks after the attempt, like the next. Records of earlier releases may lack both.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub tenant: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -95,10 +95,10 @@ pub struct AttemptRecord {
     /// The PID namespace of the agent that began the attempt; empty as `user`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub pid_namespace: String,
-    /// What the job runs as. Releases up to 0.2.0 did not record it.
+    /// What the job runs as. Records of earlier releases may lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Credentials>,
-    /// See [`Attempts::seal`]. Releases up to 0.3.0 did not sync results.
+    /// See [`Attempts::seal`]. Some earlier releases did not sync results.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub syncs_results: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -293,7 +293,7 @@ impl DiskGc {
             return;
         }
         if let Err(error) = exit_journals::remove_settled(&self.attempts, |token| self.old.contains_key(&token)) {
-            tracing::debug!(%error, "failed to remove the exit journals of release 0.2.0");
+            tracing::debug!(%error, "failed to remove the exit journals of an earlier release");
         }
         if Instant::now() >= self.next_sweep {
             self.deletions.extend(self.trash.sweep().into_iter().map(|task| (task, Usage::default())));

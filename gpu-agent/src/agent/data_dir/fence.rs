@@ -116,7 +116,7 @@ struct FenceJson<'a> {
     file: &'a str,
 }
 
-/// The file's record of its own identity; empty if written by release 0.1.0.
+/// The file's record of its own identity; empty in some files of earlier releases.
 #[derive(Deserialize)]
 struct FileStamp {
     #[serde(default)]

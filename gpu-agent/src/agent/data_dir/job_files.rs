@@ -27,7 +27,7 @@ impl Owner {
 }
 
 impl Attempts {
-    /// Falls back on the work directory's owner if the record is damaged, or was written by 0.2.0 or earlier.
+    /// Falls back on the work directory's owner if the record is damaged, or an earlier release wrote it without one.
     pub fn owner(&self, token: u64) -> io::Result<Owner> {
         match self.read_record(token) {
             Ok(AttemptRecord { user, credentials: Some(credentials), .. }) => Ok(Owner { user, credentials }),

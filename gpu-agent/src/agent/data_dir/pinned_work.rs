@@ -1,6 +1,6 @@
 //! Gives the work directory of a job with `--persist` the same path in every attempt. Frameworks store absolute paths
-//! and resolve links, so the directory itself must be there. The job uses this path if it was submitted below feature
-//! level 6, or if the node cannot mount the directory at [`work_mount::PATH`].
+//! and resolve links, so the directory itself must be there. The job uses this path if its body lacks
+//! `mounts_work`, or if the node cannot mount the directory at [`work_mount::PATH`].
 //!
 //! It is `attempts/persist/JOB/work`, and the attempt's `work` is a link to it. The file `attempt` beside it names that
 //! attempt. When the job's next attempt starts on this node, the directory moves to where the link was.

@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use proto::{Client, Error, v1};
+use proto::{Client, v1};
 use tokio::runtime::Handle;
-use tonic::Code;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const JOBS_PER_REQUEST: usize = 50_000;
@@ -34,8 +33,6 @@ impl Pins {
             // In a task, which is cancelled if the runtime shuts down.
             match runtime.block_on(runtime.spawn(call)) {
                 Ok(Ok(Ok(reply))) => pinned.extend(reply.job_ids),
-                // A leader of release 0.3.0 or earlier.
-                Ok(Ok(Err(Error::Refused { code: Code::Unimplemented, .. }))) => {}
                 _ => return false,
             }
         }

@@ -34,7 +34,7 @@ impl Trash {
             _ => return Ok(None),
         }
         let owner = owner.map_or_else(|| Owner::of_dir(dir), Ok)?;
-        // Releases up to 0.3.0 began a removal by making root the owner.
+        // Some earlier releases began a removal by making root the owner.
         let _ = lchown(dir, Some(owner.credentials.uid), None);
         dir_tree::make_writable(&dir_tree::open_dir(dir)?);
         let target = self.attempts.root().join(format!("{}.{EXTENSION}", Uuid::now_v7()));

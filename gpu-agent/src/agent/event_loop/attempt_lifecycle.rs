@@ -86,7 +86,7 @@ impl Agent {
     }
 
     /// Lets the ranks of a gang start, once the other nodes have reached that of rank 0.
-    pub(super) fn open(&self, token: u64, nodes: u32, master: (&str, u32), waits: bool, server_port: u32) {
+    pub(super) fn open(&self, token: u64, nodes: u32, master: (&str, u32), server_port: u32) {
         let port = self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take(token);
         let is_first = self.core.part(token).is_none_or(|part| part.first_rank == 0);
         let address = environment::join(master.0, master.1);
@@ -99,14 +99,14 @@ impl Agent {
                     rendezvous::accept_peers(port, nodes.saturating_sub(1)).await;
                 }
             } else {
-                match rendezvous::connect_to_master(&address, waits).await {
+                match rendezvous::connect_to_master(&address, true).await {
                     // The ranks do not wait for this probe, which takes seconds if a firewall drops it.
-                    Ok(Some(connection)) if waits => {
+                    Ok(Some(connection)) => {
                         tokio::spawn(
                             async move { unreached.note(rendezvous::probe_other_port(connection).await.err()) },
                         );
                     }
-                    Ok(_) => unreached.note(None),
+                    Ok(None) => unreached.note(None),
                     Err(why) => {
                         tracing::warn!(token, "the machine of rank 0 can't be reached {why}");
                         unreached.note(Some(why.clone()));

@@ -409,8 +409,8 @@ impl Agent {
             }
             Action::Launch { set, launches } => self.launch(set, launches),
             Action::Extend { token, deadline } => self.shims.extend(token, deadline),
-            Action::Open { token, nodes, master_addr, master_port, master_waits, server_port } => {
-                self.open(token, nodes, (&master_addr, master_port), master_waits, server_port);
+            Action::Open { token, nodes, master_addr, master_port, server_port } => {
+                self.open(token, nodes, (&master_addr, master_port), server_port);
             }
             Action::Stop { token, signal, grace_ms } => self.shims.stop(token, signal, grace_ms),
             Action::Notice { token, text } => self.shims.notice(token, text),

@@ -512,7 +512,7 @@ impl DataDir {
         let attempts = Attempts::open(&identity.dir).map_err(Error::io("attempts' directory"))?;
         let attempts = attempts.with_boot(&boot).with_workers(Workers::new(&options.shim));
         if let Err(error) = exit_journals::restore(&attempts, &fence.content) {
-            tracing::error!(%error, "the exit journals of release 0.2.0 could not be replayed: tasks that ended just before a power cut may count as lost");
+            tracing::error!(%error, "the exit journals of an earlier release could not be replayed: tasks that ended just before a power cut may count as lost");
         }
         let alive = options.shim.first().map(|shim| alive_in(&identity.dir, Path::new(shim))).unwrap_or_default();
         let found = repair_fence(&mut fence, found, &attempts, alive)
@@ -533,7 +533,7 @@ impl DataDir {
     }
 
     /// Attempts of an earlier boot have no processes. One whose record is unreadable may have.
-    /// Without a record of the GPUs, as after an upgrade from 0.4.0, registering early would make the cluster forget their
+    /// Without a record of the GPUs, as after an upgrade from a release that kept none, registering early would make the cluster forget their
     /// faults. The agent then waits for as long as the jobs' leases allow.
     fn driver_timeout(&self, knows_gpus: bool) -> Duration {
         let ttls =

@@ -170,7 +170,7 @@ fn runs_ares(process: &Path) -> bool {
     }
 }
 
-/// The process name of shims up to release 0.2.0.
+/// The process name of shims of some earlier releases.
 fn name_of(shim: &Path) -> String {
     let shim = if shim.starts_with(SELF_FD_DIR) { Path::new(SELF_EXE) } else { shim };
     shim.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use proto::{Client, Message, sought, v1};
 use tokio::sync::OnceCell;
 use tokio::sync::mpsc::UnboundedSender;
-use tonic::Code;
 
 use super::accounts::Accounts;
 use super::preflight_client::HelperPool;
@@ -105,8 +104,6 @@ impl Preflight {
             Ok(reply) if reply.elsewhere => Some(self.miss(lack, body)),
             Ok(reply) if reply.later => Some(UnmetRequirement { what: String::new(), ..lack }),
             Ok(_) => None,
-            // The leader is of an earlier release.
-            Err(proto::Error::Refused { code: Code::Unimplemented, .. }) => None,
             Err(error) => {
                 let why = format!("{}, and checking other nodes failed: {error}", lack.why);
                 Some(UnmetRequirement { what: String::new(), why })

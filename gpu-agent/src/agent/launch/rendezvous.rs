@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two tries.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long rank 0's agent waits for its peers before releasing the port. Older agents never connect.
+/// How long rank 0's agent waits for its peers before releasing the port.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it waits for a peer to close its connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ async fn listen_for_probes(master: SocketAddr) -> io::Result<u16> {
     Ok(port)
 }
 
-/// Waits for the peer to close the connection, since a reset could overtake the number. An older agent closes at once.
+/// Waits for the peer to close the connection, since a reset could overtake the number.
 async fn send_port(mut peer: TcpStream, port: Option<u16>) {
     if let Some(port) = port
         && peer.write_u16(port).await.is_ok()
@@ -77,7 +77,7 @@ async fn send_port(mut peer: TcpStream, port: Option<u16>) {
     }
 }
 
-/// Tries the port whose number rank 0's agent sends on `connection`. An older agent sends none. The error is as that of
+/// Tries the port whose number rank 0's agent sends on `connection`, if it could open one. The error is as that of
 /// [`connect_to_master`].
 pub async fn probe_other_port(mut connection: TcpStream) -> Result<(), String> {
     let Ok(Ok(port)) = tokio::time::timeout(ACCEPT_TIMEOUT, connection.read_u16()).await else { return Ok(()) };

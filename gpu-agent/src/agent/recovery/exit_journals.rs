@@ -1,6 +1,6 @@
-//! Replays and removes the exit journals of release 0.2.0. This release writes none.
+//! Replays and removes the exit journals of an earlier release. This release writes none.
 //!
-//! For a short array task, a 0.2.0 shim syncs a line `CRC32 JSON` in `attempts/ends/TOKEN` instead of the exit record. Such a shim may
+//! For a short array task, its shim syncs a line `CRC32 JSON` in `attempts/ends/TOKEN` instead of the exit record. Such a shim may
 //! outlive an upgrade, and holds a shared lock on its journal. If it can't lock the journal or finds it deleted, it syncs the record.
 
 use std::fs::{self, DirBuilder, File};
@@ -74,7 +74,7 @@ pub fn remove_settled(attempts: &Attempts, is_settled: impl Fn(u64) -> bool) -> 
     Ok(())
 }
 
-/// A 0.2.0 shim that was killed between two tasks has left their cgroups behind.
+/// Such a shim that was killed between two tasks has left their cgroups behind.
 fn remove_cgroups(rank_dir: &Path) {
     if Pid::read(rank_dir).is_ok_and(|shim| !shim.is_alive()) {
         record::groups(rank_dir).iter().for_each(|group| drop(fs::remove_dir(group)));

@@ -262,7 +262,7 @@ fn part(site: &ReattachContext, token: u64, kept: &AttemptRecord) -> io::Result<
     Ok(Some(part))
 }
 
-/// Waits for the shim's `pid` file and control page. The lock is held before the shim exists, and a shim of release 0.2.0 may create the
+/// Waits for the shim's `pid` file and control page. The lock is held before the shim exists, and a shim of an earlier release may create the
 /// page 100 ms after its task has started.
 fn await_shim(dir: &Path) {
     let began = Instant::now();

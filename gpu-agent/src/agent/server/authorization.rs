@@ -2,7 +2,7 @@
 //! them.
 //!
 //! An open cluster allows all callers. A secure one requires a permit, signed by a replica that has authenticated the
-//! user. `ares` 0.1.0 has no permit: it calls from this node, where the kernel identifies its account.
+//! user. On this node, where the kernel identifies a caller's account, the job's user and root need none.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -25,7 +25,7 @@ pub struct ClusterTime {
 }
 
 impl ClusterTime {
-    /// `unix_ms`: 0 = the leader does not report its time.
+    /// `unix_ms`: 0 = not stated.
     pub fn update(&self, unix_ms: i64) {
         if unix_ms > 0 {
             self.ahead_ms.store(unix_ms.saturating_sub_unsigned(boot_ms()), Ordering::Relaxed);
@@ -70,7 +70,7 @@ impl Authorizer {
         );
         let user = if user.is_empty() { "its user" } else { &user };
         let what = format!(
-            "the job is {user}'s, and {caller}: only {user} can read its output, or, with a newer ares, a tenant \
+            "the job is {user}'s, and {caller}: only {user} can read its output, or, with a permit, a tenant \
              owner or an operator"
         );
         Err(error::refusal(reason::NOT_OWNER, what))

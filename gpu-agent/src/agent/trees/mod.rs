@@ -10,7 +10,6 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -54,8 +53,6 @@ pub struct Trees {
     client: Client,
     accounts: Accounts,
     deletions: Arc<Mutex<Vec<JoinHandle<()>>>>,
-    /// As in `SyncCheckpointsReply`. It is assumed until the first reply, since a sparse file may not fit otherwise.
-    allows_holes: Arc<AtomicBool>,
 }
 
 /// A tree without a name, which is deleted on drop.
@@ -91,21 +88,12 @@ pub fn stored_dir(attempts: &Attempts, name: &str) -> Option<PathBuf> {
 impl Trees {
     /// Discards the unfinished trees of an earlier agent.
     pub fn new(attempts: Attempts, client: Client, accounts: Accounts, runtime: Handle) -> Self {
-        let (trash, allows_holes) = (Trash { attempts, runtime }, Arc::new(AtomicBool::new(true)));
-        let trees = Self { trash, client, accounts, deletions: Arc::default(), allows_holes };
+        let trash = Trash { attempts, runtime };
+        let trees = Self { trash, client, accounts, deletions: Arc::default() };
         for name in trees.entries().unwrap_or_default().iter().filter(|name| !is_name(name)) {
             let _ = trees.remove(name);
         }
         trees
-    }
-
-    /// Applies to the checkpoint versions that are taken from now on.
-    pub fn allow_holes(&self, is_allowed: bool) {
-        self.allows_holes.store(is_allowed, Ordering::Relaxed);
-    }
-
-    fn allows_holes(&self) -> bool {
-        self.allows_holes.load(Ordering::Relaxed)
     }
 
     fn attempts(&self) -> &Attempts {
@@ -185,8 +173,8 @@ impl Trees {
         let tree = block_in_place(|| self.temporary(&owner))?;
         let (source, alias) = block_in_place(|| self.recorded(token, path));
         let has_ended = block_in_place(|| !self.attempts().may_run(token));
-        let (target, allows_holes) = (tree.dir.clone(), self.allows_holes());
-        let save_version = SaveVersion { source, alias, target, max_bytes, saved, has_ended, allows_holes };
+        let target = tree.dir.clone();
+        let save_version = SaveVersion { source, alias, target, max_bytes, saved, has_ended };
         let bytes = self.attempts().workers().run(&owner, save_version).await?;
         block_in_place(|| self.publish(&tree, name))?;
         Ok(bytes)

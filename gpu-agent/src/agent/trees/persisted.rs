@@ -63,7 +63,6 @@ impl Trees {
             bases,
             target,
             max_bytes,
-            allows_holes: self.allows_holes(),
             saved,
         };
         let workers = self.attempts().workers();

@@ -27,11 +27,7 @@ pub async fn read(attempts: &Attempts, request: ReadTreeRequest) -> Result<Chunk
     }
     // The cluster knows the digests of checkpoints.
     let with_digest = tree.name.is_empty() || tree.name.starts_with(INPUT_PREFIX);
-    let holes = match (request.accepts_holes, with_digest) {
-        (false, _) => Holes::Unsupported,
-        (true, false) => Holes::Recorded,
-        (true, true) => Holes::Any,
-    };
+    let holes = if with_digest { Holes::Any } else { Holes::Recorded };
     let tails = request.wanted_tails.as_chunks().0.iter().map(|&[position, offset]| (position, offset)).collect();
     let wanted = request.wanted_files.map(|files| Wanted { files: files.into(), tails });
     let (owner, source) = block_in_place(|| prepare(attempts, tree))?;

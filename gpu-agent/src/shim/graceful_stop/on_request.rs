@@ -69,7 +69,7 @@ fn choose(tree: &ProcessTree, shim: i32, target: Target, srun_step: Option<u32>,
     let is_chosen = |process: &&Process| {
         let environment = processes::environment(process.pid);
         let supervisor = tree.ancestors(process).find(|it| is_supervisor(it));
-        // Shims up to release 0.4.0 do not name the step in the supervisor of a task.
+        // Shims of earlier releases may not name the step in the supervisor of a task.
         let step = supervisor
             .and_then(|supervisor| process_name::srun_step(&supervisor.name))
             .or_else(|| environment.get("SLURM_STEP_ID")?.parse().ok());

@@ -159,7 +159,7 @@ impl Input {
                 Ok(Some(piece)) if piece.data.is_empty() => self.pipe = None,
                 Ok(Some(piece)) => (self.unwritten, self.is_requested) = (piece.data, false),
                 Ok(None) => {}
-                // A client up to release 0.3.0 never reconnects, and reports the truncation itself.
+                // A client without an ID cannot resume, so its input ends with its call.
                 Err(_) if self.owner.as_deref() == Some("") => self.pipe = None,
                 Err(_) => self.client = None,
             }

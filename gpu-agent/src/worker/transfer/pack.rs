@@ -30,8 +30,6 @@ pub struct Pack {
 /// Which holes an archive leaves out.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Holes {
-    /// The receiver knows none. A tree that has recorded any is refused, since its digest covers them.
-    Unsupported,
     /// Those that the tree has recorded, so that its archive is the same on every node.
     Recorded,
     /// Also those that the file system reports.
@@ -121,11 +119,6 @@ pub(super) fn archive(
                     None if holes == Holes::Any => FileMap::find(&file, meta.len()),
                     None => FileMap::dense(meta.len()),
                 };
-                if map.is_sparse() && holes == Holes::Unsupported {
-                    return Err(io::Error::other(
-                        "it has a sparse file, which needs an agent of release 0.6.0 or later",
-                    ));
-                }
                 bytes += append_file(&mut archive, path, &file, &meta, &map)?.saturating_sub(MIN_ENTRY_BYTES);
                 Ok(())
             }

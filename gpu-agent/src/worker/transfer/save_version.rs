@@ -36,8 +36,6 @@ pub struct SaveVersion {
     pub saved: Option<PathBuf>,
     /// The attempt has ended on this node.
     pub has_ended: bool,
-    /// Otherwise holes are stored as data.
-    pub allows_holes: bool,
 }
 
 impl Operation for SaveVersion {
@@ -127,7 +125,7 @@ impl Sink for Copier<'_> {
 
 impl Copier<'_> {
     fn copy_file(&mut self, path: &Path, file: &File, meta: &Metadata) -> io::Result<()> {
-        let map = if self.request.allows_holes { FileMap::find(file, meta.len()) } else { FileMap::dense(meta.len()) };
+        let map = FileMap::find(file, meta.len());
         self.reserve(path, map.data_bytes())?;
         let copy = File::create_new(self.request.target.join(path))?;
         if map.copy(file, &copy)? != map {

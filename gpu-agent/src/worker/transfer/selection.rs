@@ -267,7 +267,7 @@ impl Selector<'_> {
         }
         let has_content =
             self.initial_paths.range::<&Path, _>(path..).nth(1).is_some_and(|next| next.starts_with(path));
-        // The manifest of a managed checkpoint may be from release 0.4.0, which marks no directories.
+        // The manifest of a managed checkpoint may be from an earlier release that marks no directories.
         has_content || self.manifest.was_directory(path) || self.scope.persistent.is_none()
     }
 

@@ -31,17 +31,9 @@ const MANIFEST: &str = "manifest";
 fn save_version(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
     let source = Source { root: root.path().into(), path: path.into(), manifest: Some(root.path().join(MANIFEST)) };
     let (handles, target) = (source.open()?, tempdir()?);
-    SaveVersion {
-        source,
-        alias: None,
-        target: target.path().into(),
-        max_bytes,
-        saved: None,
-        has_ended: false,
-        allows_holes: true,
-    }
-    .copy(handles, None)
-    .map(|_| target)
+    SaveVersion { source, alias: None, target: target.path().into(), max_bytes, saved: None, has_ended: false }
+        .copy(handles, None)
+        .map(|_| target)
 }
 
 fn merge(from: &TempDir, into: &TempDir, strategy: Strategy) -> io::Result<Option<String>> {
@@ -116,9 +108,6 @@ fn a_sparse_file_stays_sparse_in_an_input_and_in_a_checkpoint() {
         assert_eq!((meta.len(), &middle), (LENGTH, b"middle"));
         assert!(meta.blocks() * 512 < 1 << 20);
     }
-
-    let source = Source { root: version.path().into(), ..Source::default() };
-    assert!(pack::pack(&source, source.open().unwrap(), Holes::Unsupported, &mut |_| Ok(())).is_err());
 }
 
 #[test]

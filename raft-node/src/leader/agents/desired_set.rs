@@ -12,9 +12,6 @@ use crate::api::jobs::attachments::name_inside;
 
 use crate::leader::checkpoints::persist;
 
-/// Agents of this release free rank 0's port as soon as the barrier opens.
-const FREES_AT_ONCE: &str = "0.1.0";
-
 /// The node lists of leases, so that each is compressed once for all its nodes. It is valid for one state.
 #[derive(Default)]
 pub struct GangCache(BTreeMap<Token, v1::JobNodes>);
@@ -86,11 +83,7 @@ pub(super) fn desired_lease(
     let is_superseded = !recorded.is_empty() && state.persists(lease.task.job);
     let managed = version.filter(|restore| !restore.path.is_empty() && !is_superseded);
     let is_slurm = state.body(lease.task.job).and_then(|body| body.attached.as_ref()).is_some_and(|it| it.slurm);
-    let (job_nodes, peers) = match is_slurm {
-        false => (None, Vec::new()),
-        true if node.has_agent_before_0_6() => (None, peers(state, lease)),
-        true => (Some(gangs.nodes_of(state, token, lease)), Vec::new()),
-    };
+    let job_nodes = is_slurm.then(|| gangs.nodes_of(state, token, lease));
     Some(v1::DesiredLease {
         token: token.0,
         job_id: lease.task.job.0,
@@ -110,16 +103,15 @@ pub(super) fn desired_lease(
         gpus_per_rank: (part.gpu_order.len() / usize::from(part.ranks.max(1))) as u32,
         cores_by_numa: part.cores_by_numa.iter().map(|cores| u32::from(*cores)).collect(),
         mem_mib: part.mem_mib,
-        // The default memory share is only a reservation, not a limit. Below level 2, so is requested memory.
-        mem_limit_mib: if state.meta.level < 2 { 0 } else { spec.shape.mem_mib_per_rank },
+        // The default memory share is only a reservation, not a limit.
+        mem_limit_mib: spec.shape.mem_mib_per_rank,
         limit_ms: spec.limit_ms,
         ttl_ms: lease.ttl_ms,
-        // Agents up to 0.3.0 ignore `kill`, but use this value if they have not sent the stop signal yet.
-        kill_grace_ms: if kill { 0 } else { lease.grace_cap.map_or(spec.kill_grace_ms, |cap| cap.grace_ms) },
+        kill_grace_ms: lease.grace_cap.map_or(spec.kill_grace_ms, |cap| cap.grace_ms),
         go: lease.phase >= LeasePhase::Go,
         stop,
         kill,
-        inspect: state.meta.level >= 4,
+        inspect: true,
         master_addr,
         master_port,
         job_name: name_inside(state, lease.task.job, job),
@@ -130,9 +122,8 @@ pub(super) fn desired_lease(
         start_notice: if at == 0 { start_notice(state, lease, token) } else { String::new() },
         devices: part.devices.iter().map(|(of, bits)| (of.to_owned(), bits)).collect(),
         notice: notice.unwrap_or_default(),
-        master_waits: master_waits(state, lease),
+        master_waits: lease.parts.len() > 1 && lease.master.is_some(),
         job_nodes,
-        peers,
         server_port: lease.server.as_ref().map_or(0, |server| server.port.into()),
         ready_urls: lease.ready_urls.clone(),
     })
@@ -181,12 +172,6 @@ fn master(state: &State, lease: &Lease, node: &Node) -> (String, u32) {
     }
 }
 
-/// Whether rank 0's agent keeps its port until the other nodes have tried it.
-fn master_waits(state: &State, lease: &Lease) -> bool {
-    let node = lease.master.as_ref().and_then(|master| state.nodes.get(&master.node));
-    lease.parts.len() > 1 && node.is_some_and(|node| node.value.version != FREES_AT_ONCE)
-}
-
 /// GPU UUIDs in rank order.
 pub fn gpu_uuids(node: &Node, part: &Part) -> Vec<String> {
     part.gpu_order.iter().filter_map(|slot| node.gpus.get(usize::from(*slot))).map(enum_names::gpu_uuid).collect()
@@ -200,10 +185,13 @@ mod tests {
     use super::*;
     use crate::leader::world::{World, job, new_node, on_nodes};
 
-    /// What each node of a Slurm gang is sent, if their agents have this version.
-    fn leases_of_gang(size: u8, version: &str) -> Vec<v1::DesiredLease> {
+    /// What each node of a Slurm gang is sent.
+    fn leases_of_gang(size: u8) -> Vec<v1::DesiredLease> {
         let mut world = World::new();
-        let machine = |n: u8| RegisterNode { version: version.into(), ..new_node(&format!("n{n:03}"), n, 1) };
+        let machine = |n: u8| RegisterNode {
+            version: vocabulary::release::PREVIOUS.into(),
+            ..new_node(&format!("n{n:03}"), n, 1)
+        };
         let nodes: Vec<NodeId> = (1..=size).map(|n| world.register(machine(n)).0).collect();
         let mut gang = job(on_nodes(size.into()).gpus(1));
         gang.body.attached.get_or_insert_default().slurm = true;
@@ -215,15 +203,9 @@ mod tests {
 
     #[test]
     fn the_bytes_sent_to_a_slurm_gang_grow_in_proportion_to_its_nodes() {
-        let [small, large] = [10, 100].map(|size| leases_of_gang(size, "0.6.0"));
+        let [small, large] = [10, 100].map(leases_of_gang);
         assert_eq!(large[99].job_nodes.as_ref().unwrap().hostlist, "n[001-100]");
         let [small, large] = [small, large].map(|leases| leases.iter().map(Message::encoded_len).sum::<usize>());
         assert!(large <= 11 * small, "{small} and {large}");
-    }
-
-    #[test]
-    fn an_agent_of_0_5_0_is_sent_each_name_of_its_slurm_gang() {
-        let lease = leases_of_gang(2, "0.5.0").remove(1);
-        assert_eq!(Vec::from_iter(lease.peers.iter().map(|peer| peer.node.as_str())), ["n001", "n002"]);
     }
 }

@@ -8,7 +8,7 @@ use crate::agent::core::inspection::{Inspection, Probe};
 /// The second part of a gang.
 fn second_part(stop: &str) -> Vec<v1::DesiredLease> {
     let (stop, master_addr) = (stop.into(), "n1".into());
-    vec![v1::DesiredLease { inspect: true, first_rank: 1, master_addr, master_port: 9, stop, ..lease(7) }]
+    vec![v1::DesiredLease { first_rank: 1, master_addr, master_port: 9, stop, ..lease(7) }]
 }
 
 fn inspected() -> Core {

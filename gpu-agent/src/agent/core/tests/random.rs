@@ -124,7 +124,7 @@ impl World {
             2 => {
                 self.token += 1;
                 self.index += 1;
-                self.leases.push(v1::DesiredLease { inspect: pick.is_multiple_of(2), ..lease(self.token) });
+                self.leases.push(lease(self.token));
                 Some(desired_of(1, self.epoch, self.index, self.leases.clone()))
             }
             3 if !self.leases.is_empty() => {

@@ -180,7 +180,6 @@ impl Assembly {
 
     fn create_file(&self, entry: &CatalogEntry, sent: (&WorkDir, usize), pool: &Pool, new: &Path) -> io::Result<()> {
         let (received, position) = sent;
-        // A sender of release 0.5.0 ignores the request for a tail.
         let whole = PathBuf::from(position.to_string());
         if let Some((file, _)) = received.open_regular(&whole)? {
             verify(&file, entry)?;

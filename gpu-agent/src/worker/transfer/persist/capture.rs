@@ -72,8 +72,6 @@ pub struct Capture {
     /// An empty directory.
     pub target: PathBuf,
     pub max_bytes: u64,
-    /// Otherwise holes are stored as data.
-    pub allows_holes: bool,
     /// Receives the list of the captured files, in the format of a manifest.
     pub saved: Option<PathBuf>,
 }
@@ -221,11 +219,6 @@ impl Capture {
             _ => target,
         }
     }
-
-    /// Of the file's first `length` bytes.
-    pub(super) fn map_of(&self, file: &File, length: u64) -> FileMap {
-        if self.allows_holes { FileMap::find(file, length) } else { FileMap::dense(length) }
-    }
 }
 
 /// The catalog, before the files have digests.
@@ -270,7 +263,7 @@ impl Sink for Listing<'_> {
                 if FileMap::may_have_holes(meta)
                     && let Ok(Some((file, _))) = self.work.open_regular(path)
                 {
-                    entry.holes = self.request.map_of(&file, meta.len()).bounds();
+                    entry.holes = FileMap::find(&file, meta.len()).bounds();
                 }
                 if meta.nlink() > 1 {
                     entry.target = self.first_names.entry(meta.ino()).or_insert_with(|| entry.path.clone()).clone();

@@ -123,7 +123,6 @@ impl Node {
             bases: bases.iter().map(PathBuf::from).collect(),
             target: target.path().into(),
             max_bytes: u64::MAX,
-            allows_holes: true,
             saved: None,
         };
         Ok(capture.capture(capture.open()?)?.map(|_| target))

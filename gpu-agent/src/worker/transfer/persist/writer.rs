@@ -132,7 +132,7 @@ impl<'a> Writer<'a> {
         let shows_next_write = file_time::has_passed(listed.changed);
         // A link changes the ctime, so a second try would take an unchanged file for a written one.
         if has_ended && entry.state == State::Written as u32 && self.work.link(&path, copy).is_ok() {
-            self.describe(entry, &file, &self.request.map_of(&file, listed.size))?;
+            self.describe(entry, &file, &FileMap::find(&file, listed.size))?;
         } else {
             if !has_ended {
                 self.expose_mapped_writes(&file);
@@ -158,7 +158,7 @@ impl<'a> Writer<'a> {
         loop {
             let at_start = Stamp::of(&file.metadata()?);
             let length = if has_listed_content(at_start) { listed.size } else { at_start.size };
-            let (copy, map) = write_file(file, &self.request.map_of(file, length), to)?;
+            let (copy, map) = write_file(file, &FileMap::find(file, length), to)?;
             let at_end = Stamp::of(&file.metadata()?);
             if has_listed_content(at_end) {
                 return Ok((copy, map));
