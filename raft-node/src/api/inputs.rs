@@ -60,10 +60,6 @@ impl v1::inputs_server::Inputs for Api {
         let Some(holder) = attempt.nodes.get(shard as usize) else {
             return Err(error::refusal(reason::NOT_FOUND, "that job did not run in this cluster"));
         };
-        if state.nodes.get(holder).is_some_and(|node| node.value.has_agent_before_0_4()) {
-            let message = format!("node {} needs an agent of 0.4.0 or later to send it", state.node_name(*holder));
-            return Err(error::refusal(reason::NOT_FOUND, message));
-        }
         let stored = v1::Tree { name: tree_name(attempt.token, &input.path), ..Default::default() };
         let mut holders: Vec<NodeId> = context.inventory().inputs.holders(&stored.name).collect();
         holders.retain(|holder| state.nodes.contains(holder));
@@ -77,7 +73,6 @@ impl v1::inputs_server::Inputs for Api {
             .body(id)
             .and_then(|body| body.inputs.iter().find(|it| (it.job.0, &it.path) == (input.job_id, &input.path)));
         let version = named.and_then(|named| version_with_input(&state, named, attempt.token));
-        let version = version.filter(|_| state.nodes.get(&node).is_some_and(|it| !it.value.has_agent_before_0_5()));
         removed_paths.extend(version.iter().flat_map(|(_, version)| version.removed.iter().cloned()));
         let source_of = |tree, holder| self.tree_source(&state, tree, holder, node).ok();
         let persisted =

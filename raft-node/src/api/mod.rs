@@ -14,6 +14,7 @@ mod keyspace;
 mod locks;
 mod metrics;
 pub mod nodes;
+mod old_releases;
 mod overview;
 mod proxy;
 mod reports;

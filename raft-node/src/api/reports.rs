@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use proto::{error, reason, v1};
+use proto::{error, v1};
 use statemachine::State;
 use statemachine::accounting::{DEFAULT_REPORT_DAYS, Days, Grouping, WaitStats};
 use statemachine::auth::redaction::Reader;
@@ -74,10 +74,6 @@ fn wrong(field: &str, what: String) -> Status {
 
 /// The range of days that an accounting request covers.
 fn days(state: &State, since_ms: i64, until_ms: i64) -> Result<Days, Status> {
-    if state.meta.level < 2 {
-        let what = format!("accounting needs feature level 2, the cluster uses {}", state.meta.level);
-        return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
-    }
     let until_ms = if until_ms == 0 { state.meta.wall_ms.saturating_add(1) } else { until_ms };
     match since_ms {
         0 => Ok(Days::up_to(until_ms.saturating_sub(1), DEFAULT_REPORT_DAYS)),
@@ -233,10 +229,6 @@ fn whole_gpus(milli: u64) -> u64 {
 }
 
 fn efficiency(state: &State, request: &v1::GetEfficiencyRequest) -> Result<v1::EfficiencyReport, Status> {
-    if state.meta.level < 3 {
-        let message = format!("the efficiency report needs feature level 3, but the cluster uses {}", state.meta.level);
-        return Err(error::refusal(reason::LEVEL_TOO_OLD, message));
-    }
     let (days, rows) = state.efficiency(days(state, request.since_unix_ms, request.until_unix_ms)?);
     let mut total = GpuTime::default();
     rows.values().for_each(|time| total.add(time));

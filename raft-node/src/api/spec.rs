@@ -5,18 +5,17 @@ use std::collections::{BTreeMap, HashMap};
 
 use job_runtime::output_pattern::{PATTERN_LETTERS, expand_pattern};
 use job_runtime::stall_pattern::LineMatcher;
-use proto::{reason, umask, v1};
+use proto::{umask, v1};
 use statemachine::apply::{MAX_GANG_NODES, MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL};
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::nodes::network_domain::Topology;
 use statemachine::nodes::selector::{GpuMemory, Selector};
 use statemachine::record::{Array, Counts, FederationPolicy, Job, ShareRequest, ShareSize};
-use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
 use statemachine::spec::{
     After, AfterKind, Body, Container, HostResources, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, SignalScope,
     StallLimits, StatedProgress, Warning,
 };
-use statemachine::{JobId, State};
+use statemachine::{JobId, LEVEL, State};
 use tonic::Status;
 
 use super::jobs::attachments;
@@ -30,8 +29,8 @@ const DEFAULT_KILL_GRACE_MS: u64 = 5_000;
 pub(super) const MAX_RANK_GPUS: u32 = 112;
 pub(super) const MAX_RANK_CORES: u32 = 4_096;
 
-/// The command for a submission. `level`: the group's feature level.
-pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> {
+/// The command for a submission. `pins_images`: the cluster is at the latest level, and so can store an image's version.
+pub(super) fn submit(job: v1::JobSpec, pins_images: bool) -> Result<SubmitJob, Status> {
     let v1::JobSpec {
         name,
         priority,
@@ -61,10 +60,6 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         abroad: policy,
         explicit_options: _,
     } = job;
-    if !image.is_empty() && level < 2 {
-        let what = format!("image: {image:?}; containers need feature level 2, the cluster uses {level}");
-        return Err(proto::error::refusal(reason::LEVEL_TOO_OLD, what));
-    }
     let mut fields = FieldErrors::default();
     let body = body.unwrap_or_default();
     let container = container(image, &body, &mut fields);
@@ -98,11 +93,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     }
     check_environment("body.env", &env, &mut fields);
     let shape = shape.unwrap_or_default();
-    let ttl_ms = if level < 2 { or_default(lease_ttl_ms, LEVEL_1_LEASE_TTL_MS) } else { lease_ttl_ms };
-    if ttl_ms == proto::lease::UNLIMITED_MS && level < 3 {
-        fields.refuse("lease_ttl_ms", "unlimited needs feature level 3: see ares cluster level");
-    }
-    let kill_grace_ms = kill_grace(kill_grace_ms, ttl_ms, &mut fields);
+    let kill_grace_ms = kill_grace(kill_grace_ms, lease_ttl_ms, &mut fields);
     let terms = JobOptions {
         begin_wall_ms: begin_unix_ms,
         deadline_wall_ms: deadline_unix_ms,
@@ -130,7 +121,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         priority,
         shape: read_shape(&shape, &devices, !container.image.is_empty(), &mut fields),
         limit_ms,
-        lease_ttl_ms: ttl_ms,
+        lease_ttl_ms,
         kill_grace_ms,
         retry: read_retry(&retry.unwrap_or_default(), &mut fields),
         labels: labels.into_iter().collect(),
@@ -138,7 +129,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     };
     let warning = warning.unwrap_or_default();
     let signal = fields.narrow("warning.signal", warning.signal, MAX_SIGNAL.into());
-    if let Some(size) = gpu_share(&shape, level, &mut fields) {
+    if let Some(size) = gpu_share(&shape, &mut fields) {
         spec.shape.node_selector.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
     }
     let gpu_types = shape.gpu_types;
@@ -148,28 +139,23 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     if spec.shape.gpus_per_rank == 0 && !gpu_types.is_empty() {
         fields.refuse("shape.gpu_types", "set without GPUs; ask for at least one GPU");
     }
-    if shape.min_gpu_mem_mib > 0 && level < 3 {
-        fields.refuse("shape.min_gpu_mem_mib", "needs feature level 3: see ares cluster level");
-    } else if shape.min_gpu_mem_mib > 0 && spec.shape.gpus_per_rank == 0 {
+    if shape.min_gpu_mem_mib > 0 && spec.shape.gpus_per_rank == 0 {
         fields.refuse("shape.min_gpu_mem_mib", "set without GPUs; ask for at least one GPU");
-    }
-    if shape.whole_nodes && level < 6 {
-        fields.refuse("shape.whole_nodes", "needs feature level 6: see ares cluster level");
     }
     let signal_scope = read_signal_scope(&signal_scope, &mut fields);
     if auto_rank_variables && no_rank_variables {
         fields.refuse("body.auto_rank_variables", "cannot be combined with no_rank_variables");
     }
     let attached = attachments::from_proto(attached, &mut fields);
-    let upload = upload.map(|upload| uploads::from_proto(upload, &cwd, level, &mut fields));
+    let upload = upload.map(|upload| uploads::from_proto(upload, &cwd, &mut fields));
     let inputs = inputs::from_proto(inputs, &cwd, &mut fields);
     if !inputs.is_empty() {
-        spec.await_inputs(&inputs, level);
+        spec.await_inputs(&inputs, LEVEL);
         let nodes = spec.shape.node_selector.get_or_insert_default();
         nodes.inputs = true;
         nodes.task_inputs = inputs.iter().any(|input| input.task.is_some());
     }
-    if level >= 7 && !container.image.is_empty() && !container.image.contains('@') {
+    if pins_images && !container.image.is_empty() && !container.image.contains('@') {
         spec.shape.node_selector.get_or_insert_default().image_pins = true;
     }
     let persist = read_persist(&persist, &cwd, &mut fields);
@@ -202,7 +188,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             signal_scope,
             batch_signal,
             progress,
-            auto_rank_variables: auto_rank_variables && level >= 4,
+            auto_rank_variables,
             container,
             terminal,
             warning: Warning { signal, before_ms: warning.before_ms },
@@ -210,7 +196,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             upload,
             inputs,
             ready,
-            mounts_work: level >= 6 && !persist.is_empty(),
+            mounts_work: !persist.is_empty(),
             image_pin: None,
             persist,
         },
@@ -221,11 +207,10 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
 }
 
 /// `apply` checks that the rest of the job suits a share.
-fn gpu_share(shape: &v1::Shape, level: u16, fields: &mut FieldErrors) -> Option<ShareSize> {
+fn gpu_share(shape: &v1::Shape, fields: &mut FieldErrors) -> Option<ShareSize> {
     let field = if shape.gpu_share_mib > 0 { "shape.gpu_share_mib" } else { "shape.gpu_share_milli" };
     let size = match (shape.gpu_share_milli, shape.gpu_share_mib) {
         (0, 0) => return None,
-        _ if level < 3 => Err("a share of a GPU needs feature level 3: see ares cluster level"),
         (milli, 0) => milli.try_into().map(ShareSize::Milli).or(Err("more than one GPU")),
         (0, mib) => mib.try_into().map(ShareSize::MemMib).or(Err("larger than any GPU")),
         _ => Err("a share is either a fraction or a memory size, not both"),
@@ -418,13 +403,11 @@ fn check_environment(field: &str, env: &HashMap<String, String>, fields: &mut Fi
 
 /// A job without a name gets the file name of its script or program.
 fn name_or_default(name: String, argv: &[String], has_script: bool) -> String {
-    let program = argv.first().map(String::as_str).unwrap_or_default();
-    if has_script {
-        return if name.is_empty() { job_name::of_file(program) } else { name };
+    if !name.is_empty() {
+        return name;
     }
-    // An `srun` up to release 0.5.0 sends the end of its first word as the name, even if that is a value.
-    let is_default = name.is_empty() || name == job_name::of_file(program);
-    if is_default { job_name::of_program(program) } else { name }
+    let program = argv.first().map(String::as_str).unwrap_or_default();
+    if has_script { job_name::of_file(program) } else { job_name::of_program(program) }
 }
 
 fn or_default(value: u64, default: u64) -> u64 {
@@ -644,20 +627,20 @@ mod sample;
 #[cfg(test)]
 mod tests {
     use statemachine::record::{Holds, NameKey, Queue, Tenant};
-    use statemachine::{GpuTypeId, LEVEL, QueueId, TenantId, UserId};
+    use statemachine::{GpuTypeId, QueueId, TenantId, UserId};
 
     use super::*;
 
     #[test]
-    fn a_default_name_holds_no_value_whichever_client_derived_it() {
+    fn a_default_name_holds_no_value() {
         let name = |given: &str, program: &str, script: &str| {
             let attached = Some(v1::Attached { script: script.into(), ..Default::default() });
             let body = v1::Body { argv: vec![program.into()], attached, ..Default::default() };
             let job = v1::JobSpec { name: given.into(), body: Some(body), ..Default::default() };
-            submit(job, LEVEL).expect("valid fields").spec.name.to_string()
+            submit(job, true).expect("valid fields").spec.name.to_string()
         };
-        for (given, program) in [("", "A=x"), ("A=x", "A=x"), ("", "A=x/y"), ("y", "A=x/y"), ("", "train --key x")] {
-            assert_eq!(name(given, program, ""), "job", "{given}, {program}");
+        for program in ["A=x", "A=x/y", "train --key x"] {
+            assert_eq!(name("", program, ""), "job", "{program}");
         }
         assert_eq!(name("", "/bin/train", ""), "train");
         assert_eq!(name("lr=0.1", "train", ""), "lr=0.1");
@@ -667,7 +650,7 @@ mod tests {
     /// The job as the cluster shows it once it is stored. Names get ids here, as `apply` gives them.
     fn stored(requested: v1::JobSpec) -> v1::JobSpec {
         let SubmitJob { tenant, queue, gpu_types, mut spec, body, hold, priority_class, request_digest: _ } =
-            submit(requested, LEVEL).expect("valid fields");
+            submit(requested, true).expect("valid fields");
         let mut state = State::default();
         state.tenants.insert(TenantId(1), Tenant { name: tenant, ..Tenant::default() });
         state.queues.insert(QueueId(1), Queue { name: queue, tenant: TenantId(1) });

@@ -121,12 +121,9 @@ fn check_digest(field: &str, digest: &str, fields: &mut FieldErrors) {
     }
 }
 
-pub(super) fn from_proto(upload: v1::Upload, cwd: &str, level: u16, fields: &mut FieldErrors) -> Box<Upload> {
+pub(super) fn from_proto(upload: v1::Upload, cwd: &str, fields: &mut FieldErrors) -> Box<Upload> {
     let v1::Upload { digest, directory, git_commit } = upload;
     check_digest("upload", &digest, fields);
-    if level < 3 {
-        fields.refuse("upload", "needs feature level 3: see ares cluster level");
-    }
     if !cwd.is_empty() {
         fields.refuse("upload", "cannot be combined with a working directory on the node");
     }

@@ -39,8 +39,7 @@ impl CallingMachine {
             // This reason makes the client try another replica.
             return Err(error::refusal(reason::STOPPING, "the replica that forwarded this request was removed"));
         }
-        // Below feature level 2, node names are not bound to keys.
-        let key = credentials.key.filter(|_| state.meta.level >= 2).map_or(MachineKey::NONE, MachineKey);
+        let key = credentials.key.map_or(MachineKey::NONE, MachineKey);
         Ok(Self { key, has_join_token: credentials.join_token == Some(true) })
     }
 

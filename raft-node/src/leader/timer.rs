@@ -84,12 +84,9 @@ pub fn calendar_due(state: &State, wall_now_ms: i64) -> Option<Command> {
     state.next_due_wall_ms().filter(|due| *due <= wall_now_ms).map(|_| Command::Tick)
 }
 
-/// Records which nodes are silent, where the state differs. Below level 4, only GPU nodes matter.
+/// Records which nodes are silent, where the state differs.
 pub fn reachability_changes(state: &State, silent: &BTreeSet<NodeId>) -> Option<Command> {
-    let changed = state
-        .node_capacity
-        .iter()
-        .filter(|(id, node)| (node.gpus > 0 || state.meta.level >= 4) && node.is_unreachable != silent.contains(id));
+    let changed = state.node_capacity.iter().filter(|(id, node)| node.is_unreachable != silent.contains(id));
     let (unreachable, reachable): (Vec<_>, Vec<_>) =
         changed.map(|(id, _)| *id).take(MAX_REACHABILITY_CHANGES).partition(|id| silent.contains(id));
     (!unreachable.is_empty() || !reachable.is_empty()).then_some(Command::RecordReachability { unreachable, reachable })

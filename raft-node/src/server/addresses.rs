@@ -31,7 +31,7 @@ pub(super) struct Addresses {
     #[serde(default)]
     listen_peer: String,
     /// Whether the user gave the host under which others reach it; a detected host is detected anew at each start.
-    /// `None` in files of the first release.
+    /// `None` in files that an earlier release wrote.
     #[serde(default)]
     advertised: Option<bool>,
 }

@@ -111,7 +111,8 @@ impl<'a> Caller<'a> {
                 self.send(rpc, v1::ReportRequest { node_id, epoch: 1, items: vec![] }).await
             }
             AgentsSyncCheckpoints | AgentsSyncJobCheckpoints => {
-                self.send(rpc, v1::SyncCheckpointsRequest { node: user, ..Default::default() }).await
+                self.send(rpc, v1::SyncCheckpointsRequest { node: user, last_removal: Some(0), ..Default::default() })
+                    .await
             }
             ServicesDeployService => self.send(rpc, services::deployment(&self.site.service().await, |_| {})).await,
             ServicesRemoveService

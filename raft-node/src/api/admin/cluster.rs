@@ -17,6 +17,7 @@ use super::change_log::Author;
 use crate::api::jobs::planned_starts;
 use crate::api::nodes::health;
 use crate::api::nodes::status::{describe_missing_gpus, out_reason, view_missing_gpu};
+use crate::api::old_releases;
 use crate::api::{Api, enum_names, errors, requests};
 use crate::feature_level::LevelError;
 use crate::leader::agents::duplicate_agents::{is_renamed, renamed_to};
@@ -134,7 +135,7 @@ impl v1::cluster_server::Cluster for Api {
             self.record(author.actor(), format!("replica {id}"), "is to be removed");
         }
         let members = self.replica.remove(id).await.map_err(|error| errors::membership(self, error))?;
-        if self.replica.is_secure() && self.replica.level() >= 2 {
+        if self.replica.is_secure() {
             let replica = ShutOut::Replica { id, key: MachineKey(trust::key_of_replica(id)) };
             self.commit(None, "operator".to_owned(), Command::ShutOut(replica)).await?;
         }
@@ -290,19 +291,19 @@ impl v1::cluster_server::Cluster for Api {
         if request.remove {
             self.may_be_removed(node, &request.node)?;
             self.check_last_copies(node, &request.node)?;
-        }
-        if request.remove && self.replica.level() >= 2 {
             self.commit_operator_change(&author, id, Command::RemoveNode { node }).await?;
             return Ok(Response::new(v1::SetNodeAdminReply {}));
         }
-        let out_reason = if request.remove { REMOVED.to_owned() } else { request.out_reason };
+        let out_reason = request.out_reason;
         let out = (!out_reason.is_empty()).then_some(NodeOut { reason: out_reason, evict_in_ms });
         let releases = request.release_gpus && out.is_none();
-        if let Some(why) = still_unfit(&self.replica.state(), node).filter(|_| out.is_none()) {
+        if out.is_none()
+            && let Some(why) = still_unfit(&self.replica.state(), node)
+        {
             let what = format!("{} cannot accept jobs yet, and comes back by itself once it can: {why}", request.node);
             return Err(error::refusal(reason::CONFLICT, what));
         }
-        let unfit = self.hidden(node, health::behind_resume).filter(|_| out.is_none());
+        let unfit = if out.is_none() { self.hidden(node, health::behind_resume) } else { None };
         self.operate_before(&author, id, Command::NodeAdmin { node, out }, unfit).await?;
         for sound in releases.then(|| gpu_recoveries(&self.replica.state(), node)).into_iter().flatten() {
             let slot = sound.slot;
@@ -328,8 +329,9 @@ impl v1::cluster_server::Cluster for Api {
         let out = Some(request.out_reason).filter(|reason| !reason.is_empty());
         let trouble = self.hidden(node, |state, last| {
             let slot = state.nodes.get(&node)?.value.gpus.iter().position(|known| known.uuid == gpu)?;
-            health::behind_release(state, last, slot).filter(|_| out.is_none() && state.meta.level >= 2)
+            health::behind_release(state, last, slot)
         });
+        let trouble = if out.is_none() { trouble } else { None };
         self.operate_before(&author, id, Command::GpuAdmin { node, gpu, out }, trouble).await?;
         Ok(Response::new(v1::SetGpuAdminReply {}))
     }
@@ -386,7 +388,7 @@ impl Api {
     /// A confirmation of death is stored with the node's outage, which the timer may not have recorded yet.
     async fn record_silence(&self, node: NodeId) -> Result<(), Status> {
         let (context, state) = (self.context()?, self.replica.state());
-        if state.meta.level >= 6 && state.serves_checkpoints(node) && context.silent_nodes(&state).contains(&node) {
+        if state.serves_checkpoints(node) && context.silent_nodes(&state).contains(&node) {
             let silent = Command::RecordReachability { unreachable: vec![node], reachable: Vec::new() };
             self.commit(None, crate::leader::timer::ACTOR.to_owned(), silent).await?;
         }
@@ -500,7 +502,8 @@ impl Api {
             NodeStatus::Ready => conflict,
         };
         let evict_ms = if let NodeAdmin::Out { evict_ms, .. } = node.admin { evict_ms } else { None };
-        let parts = [reason, remark.clone()].into_iter().chain(describe_missing_gpus(state, node));
+        let parts = [reason, remark.clone()].into_iter().chain(old_releases::agent_remedy(&node.version));
+        let parts = parts.chain(describe_missing_gpus(state, node));
         let parts = parts.chain(fencing::advice::for_node(state, id, suspended));
         let reason = parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
         let (needs, jobs_with_results) = if status == NodeStatus::Ready {

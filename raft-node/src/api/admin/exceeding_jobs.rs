@@ -58,7 +58,7 @@ fn lowest<T: Ord>(state: &State, job: &Job, limit: impl Fn(&Tenant) -> Option<T>
 }
 
 fn time(state: &State, job: &Job) -> Option<Excess> {
-    let grace_ms = job.spec.counted_grace_ms(state.meta.level);
+    let grace_ms = vocabulary::grace::counted_ms(job.spec.kill_grace_ms);
     let of_tenants = lowest(state, job, |tenant| Some(tenant.policy.max_limit_ms).filter(|ms| *ms > 0));
     let partition = job.spec.labels.get("partition").and_then(|name| state.meta.partitions.get(name));
     let of_partition = partition.map(|partition| partition.max_limit_ms).filter(|ms| *ms > 0);

@@ -11,7 +11,7 @@ use crate::api::requests::FieldErrors;
 use crate::api::uploads;
 use crate::leader::traces;
 
-pub(super) fn set_policy(request: v1::SetPolicyRequest, level: u16) -> Result<SetPolicy, Status> {
+pub(super) fn set_policy(request: v1::SetPolicyRequest) -> Result<SetPolicy, Status> {
     let order = request.order.as_deref().map(order_by).transpose()?;
     Ok(SetPolicy {
         order,
@@ -20,8 +20,7 @@ pub(super) fn set_policy(request: v1::SetPolicyRequest, level: u16) -> Result<Se
         min_run_ms: request.min_run_ms,
         preemptions: request.preemptions,
         claim_ms: request.claim_ms,
-        // Below level 4 there is no cap to remove.
-        preempt_grace_ms: request.preempt_grace_ms.filter(|ms| *ms > 0 || level >= 4),
+        preempt_grace_ms: request.preempt_grace_ms,
         turn_gpu_ms: request.turn_gpu_ms,
         turn_run_ms: request.turn_run_ms,
         turn_wait_ms: request.turn_wait_ms,
@@ -31,7 +30,7 @@ pub(super) fn set_policy(request: v1::SetPolicyRequest, level: u16) -> Result<Se
         lease_ms: request.lease_ms,
         stall_timeout_ms: request.stall_timeout_ms,
         stall_startup_ms: request.stall_startup_ms,
-        trace_collector: request.trace_collector.as_deref().map(|named| collector(named, level)).transpose()?,
+        trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
         uploads: request.uploads.map(uploads::limits_from_proto),
         checkpoint_size_mib: request.checkpoint_size_mib,
         checkpoint_quota_mib: request.checkpoint_quota_mib,
@@ -105,13 +104,8 @@ pub(super) fn partition(request: &v1::Partition) -> Result<Partition, Status> {
     })
 }
 
-fn collector(named: &str, level: u16) -> Result<String, Status> {
+fn collector(named: &str) -> Result<String, Status> {
     let url = if named.is_empty() { Ok(String::new()) } else { traces::url_of(named) };
-    // Below level 4 the next leader may be a release that exports only over plain HTTP.
-    let url = url.and_then(|url| match level < 4 && url.starts_with("https:") {
-        true => Err("HTTPS needs feature level 4: see ares cluster level".to_owned()),
-        false => Ok(url),
-    });
     url.map_err(|what| proto::error::invalid_fields(&[("trace_collector".to_owned(), what)]))
 }
 
@@ -166,17 +160,10 @@ mod tests {
             let order = request.order.as_ref().map(|_| "fifo".to_owned());
             let gpu_sharing = request.gpu_sharing.as_ref().map(|_| "off".to_owned());
             let request = v1::SetPolicyRequest { order, gpu_sharing, ..request };
-            let set = set_policy(request.clone(), statemachine::LEVEL).unwrap();
+            let set = set_policy(request.clone()).unwrap();
             assert_same_level(&request, Command::SetPolicy(Box::new(set)));
             count += 1;
         }
         assert!(count >= 44, "only {count} fields were tried");
-    }
-
-    #[test]
-    fn an_https_collector_needs_feature_level_4() {
-        for (url, level, is_accepted) in [("http://c", 3, true), ("https://c", 3, false), ("https://c", 4, true)] {
-            assert_eq!(collector(url, level).is_ok(), is_accepted, "{url} at level {level}");
-        }
     }
 }

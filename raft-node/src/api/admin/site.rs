@@ -71,7 +71,7 @@ fn at(section: &str, name: &str) -> impl FnOnce(Status) -> Status + use<> {
 
 fn from_proto(site: v1::Site) -> Result<Site, Status> {
     let v1::Site { policy, job_defaults, tenants, priorities, partitions, licenses, roles } = site;
-    let policy = policy.map(|policy| settings::set_policy(policy, statemachine::LEVEL));
+    let policy = policy.map(settings::set_policy);
     let mut site = Site {
         policy: policy.transpose().map_err(at(POLICY, ""))?,
         job_defaults: job_defaults.map(|defaults| JobDefaults { flags: defaults.flags, spec: defaults.spec.into() }),

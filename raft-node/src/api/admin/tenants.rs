@@ -87,7 +87,7 @@ impl v1::tenants_server::Tenants for Api {
     async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Result<Response<v1::SetPolicyReply>, Status> {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        let set = set_policy(request, self.replica.level())?;
+        let set = set_policy(request)?;
         let exceeding = self.change_limits(&author, id, Command::SetPolicy(Box::new(set))).await?;
         Ok(Response::new(v1::SetPolicyReply { exceeding }))
     }
@@ -104,8 +104,8 @@ impl v1::tenants_server::Tenants for Api {
             preemptions: planning.preemptions,
             claim_ms: planning.claim_ms,
             preempt_grace_ms: planning.preempt_grace_ms,
-            checkpoint_size_mib: (self.replica.level() >= 4).then_some(planning.checkpoints.max_mib),
-            checkpoint_quota_mib: (self.replica.level() >= 4).then_some(planning.checkpoints.quota_mib),
+            checkpoint_size_mib: Some(planning.checkpoints.max_mib),
+            checkpoint_quota_mib: Some(planning.checkpoints.quota_mib),
             turn_gpu_ms: planning.turn_gpu_ms,
             turn_run_ms: planning.turn_run_ms,
             turn_wait_ms: planning.turn_wait_ms,
@@ -114,9 +114,9 @@ impl v1::tenants_server::Tenants for Api {
             max_priority: planning.max_priority,
             stall_timeout_ms: planning.stall.limits.timeout_ms,
             stall_startup_ms: planning.stall.limits.startup_ms,
-            gpu_sharing: if self.replica.level() < 3 { "" } else { planning.gpu_sharing.name() }.to_owned(),
+            gpu_sharing: planning.gpu_sharing.name().to_owned(),
             trace_collector: planning.trace_collector,
-            uploads: (self.replica.level() >= 3).then(|| uploads::limits_to_proto(planning.uploads)),
+            uploads: Some(uploads::limits_to_proto(planning.uploads)),
             lease_ms,
         }))
     }

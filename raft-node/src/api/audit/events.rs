@@ -21,9 +21,6 @@ impl Api {
     /// Records in the background that `user` made `change` to `subject`. A failure does not fail the request: an
     /// operator may need a backup precisely when the disk is full.
     pub(crate) fn record(&self, user: impl Into<String>, subject: impl Into<String>, change: impl Into<String>) {
-        if self.replica.level() < 2 {
-            return;
-        }
         let note = v1::NoteRequest { user: user.into(), subject: subject.into(), change: change.into() };
         let (api, record) = (self.clone(), format!("{note:?}"));
         drop(tokio::spawn(async move {

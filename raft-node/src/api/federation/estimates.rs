@@ -51,10 +51,6 @@ pub(super) fn needs(state: &State, id: JobId) -> Option<v1::EstimateRequest> {
 
 pub(super) async fn request_estimate(link: PartnerLink, needs: v1::EstimateRequest) -> v1::StartElsewhere {
     let estimate = async {
-        let needs_gpu_memory = needs.shape.as_ref().is_some_and(|shape| shape.min_gpu_mem_mib > 0);
-        if (needs.needs_upload || needs_gpu_memory) && !link.has_level_3() {
-            return Err("a job with --upload or --min-gpu-mem needs feature level 3 there".to_owned());
-        }
         let _turn = link.asking.lock().await;
         let request = v1::EstimateRequest { proof: link.proof.clone(), ..needs };
         link.client.estimate(request).await.map_err(|error| error.to_string())
@@ -148,7 +144,7 @@ impl Api {
         }
         let image = if needs_container { GUEST.to_owned() } else { String::new() };
         let job = stand_in(v1::JobSpec { shape, limit_ms, devices, image, ..Default::default() });
-        let mut submit = spec::submit(job, self.replica.level())?;
+        let mut submit = spec::submit(job, state.is_at_latest_level())?;
         if needs_upload {
             submit.spec.shape.node_selector.get_or_insert_default().uploads = true;
         }

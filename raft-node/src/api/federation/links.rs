@@ -15,9 +15,10 @@ use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
 use trust::{Ca, Tls};
+use vocabulary::release::is_unserved;
 
 use super::{check_alike, summary};
-use crate::api::Api;
+use crate::api::{Api, old_releases};
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(5);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -52,6 +53,8 @@ struct LinkStatus {
     /// When the last request to the partner ended.
     called: Option<Instant>,
     trouble: String,
+    /// The version of Ares that the partner last stated.
+    version: Option<String>,
     /// The time and duration of the last ledger exchange, or its error.
     settled: Option<Result<(Instant, Duration), String>>,
 }
@@ -111,9 +114,14 @@ impl PartnerLink {
         self.status().is_silent(Instant::now())
     }
 
-    /// An older partner would silently ignore a job's newer fields. Uploads came with that feature level.
-    pub fn has_level_3(&self) -> bool {
-        self.status().heard.as_ref().is_some_and(|(summary, _)| summary.runs_uploads)
+    /// Refuses a partner that is too old. It is asked for its version until it states one that is served.
+    pub async fn check_release(&self) -> Result<(), Status> {
+        if self.status().version.as_deref().is_none_or(is_unserved)
+            && let Some(version) = old_releases::partner_version(&self.client).await
+        {
+            self.status().version = Some(version);
+        }
+        old_releases::check_partner(self.status().version.as_deref())
     }
 
     pub fn output_client(&self) -> Client {
@@ -263,6 +271,7 @@ impl Api {
         check_alike(&own.ca, &link.partner.place.ca).map_err(|_| BECAME_SECURE.to_owned())?;
         let request = v1::TellRequest { proof: link.proof.clone(), summary: Some(link.outgoing_summary(own.clone())) };
         let theirs = link.client.tell(request).await.map_err(|error| error.to_string())?;
+        link.check_release().await.map_err(text)?;
         self.record_summary(link, Some(theirs)).await.map_err(text)
     }
 
@@ -307,6 +316,18 @@ mod tests {
             assert_eq!(status.heard, Some((summary((1, 3)), now)));
             assert!(!status.take(summary((0, 9)), now + SUMMARY_INTERVAL) && !status.is_silent(now + SUMMARY_INTERVAL));
             assert!(status.is_silent(now + SILENCE_TIMEOUT) && status.take(summary((0, 9)), now + SILENCE_TIMEOUT));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_partner_is_refused_by_the_last_version_that_it_stated() {
+        let place = statemachine::record::PartnerEndpoints::default();
+        let partner = Partner::new([1; 16], Default::default(), Vec::new(), place);
+        let link = PartnerLink::new("own", "east", &partner, None).unwrap();
+        assert!(link.check_release().await.is_ok(), "silence is no evidence");
+        for (version, is_served) in [("0.2.0", false), ("0.5.0", false), (vocabulary::release::PREVIOUS, true)] {
+            link.status().version = Some(version.to_owned());
+            assert_eq!(link.check_release().await.is_ok(), is_served, "{version}");
         }
     }
 }

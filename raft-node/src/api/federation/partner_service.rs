@@ -7,9 +7,9 @@ use statemachine::federation::Federate;
 use statemachine::record::{Partner, Role};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::links::{BECAME_SECURE, PartnerLink, actor};
+use super::links::{self, BECAME_SECURE, PartnerLink, actor};
 use super::{check_alike, pair_key, sixteen, summary};
-use crate::api::Api;
+use crate::api::{Api, old_releases};
 use crate::auth::authenticate::{AuthMethod, Person};
 use crate::uploads::store::Chunks;
 
@@ -33,6 +33,7 @@ impl Api {
         let link = link.ok_or_else(|| error::refusal(reason::NOT_FOUND, unknown))?;
         check_alike(&self.own_ca(), &link.partner.place.ca)
             .map_err(|_| error::refusal(reason::CONFLICT, BECAME_SECURE))?;
+        link.check_release().await?;
         Ok(link)
     }
 }
@@ -52,6 +53,8 @@ impl v1::partners_server::Partners for Api {
             let what = "the invitation has expired, was already used, or is for another cluster";
             return Err(error::refusal(reason::INVITATION_REFUSED, what));
         }
+        let client = links::client(&cluster, place.addresses.clone(), &place.ca)?;
+        old_releases::check_partner(old_releases::partner_version(&client).await.as_deref())?;
         let partner = Partner::new(cluster, key, Vec::new(), place);
         let admit = Federate::Admit { secret, name: theirs.name.clone(), partner };
         self.commit(None, actor(&theirs.name), admit.into()).await?;

@@ -55,7 +55,7 @@ impl Api {
     /// The partner's side: processes a ledger and returns the statement.
     pub(super) async fn answer_ledger(&self, link: &PartnerLink, ledger: v1::Ledger) -> Result<v1::Statement, Status> {
         let context = self.context()?;
-        let (ledger, answers) = wire::read_ledger(ledger, self.replica.level())?;
+        let (ledger, answers) = wire::read_ledger(ledger, self.replica.with_state(State::is_at_latest_level))?;
         if self.replica.state().intake(&link.name, &ledger).is_some() {
             // Admit one batch of guests at a time, so that each is planned on top of the earlier ones.
             let mut cache = context.admitting.lock().await;

@@ -41,7 +41,8 @@ impl Api {
             waiting_jobs: point(&state).waiting_jobs.saturating_sub(state.index.loans.len() as u64),
             data: state.meta.federation.data.iter().cloned().collect(),
             takes_guests: false,
-            runs_uploads: state.meta.level >= 3,
+            // The previous release lends no job with an upload without this.
+            runs_uploads: true,
         }
     }
 

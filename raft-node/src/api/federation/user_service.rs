@@ -11,6 +11,7 @@ use super::links::{self, INTERACTIVE_TIMEOUT};
 use super::{check_alike, pair_key, sixteen, summary};
 use crate::api::Api;
 use crate::api::admin::change_log::Author;
+use crate::api::old_releases;
 use crate::api::requests::request_id;
 
 #[tonic::async_trait]
@@ -186,6 +187,7 @@ impl Api {
             None => check_alike(&self.own_ca(), &request.ca)?,
         }
         let client = links::client(&cluster, request.addresses.clone(), &request.ca)?;
+        old_releases::check_partner(old_releases::partner_version(&client).await.as_deref())?;
         let meet = v1::MeetRequest { secret: request.secret, key: request.key.clone(), summary: Some(self.summary()) };
         let (theirs, place) =
             summary::validate_summary(Some(error::detailed(client.meet(meet)).await.map_err(passed_on)?))?;

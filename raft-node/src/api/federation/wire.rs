@@ -77,8 +77,8 @@ pub(super) fn ledger(ledger: Ledger, answers: Option<LoanChallenge>) -> v1::Ledg
     }
 }
 
-/// `level`: this cluster's feature level.
-pub(super) fn read_ledger(ledger: v1::Ledger, level: u16) -> Result<(Ledger, Option<LoanChallenge>), Status> {
+/// `pins_images` is as for [`spec::submit`].
+pub(super) fn read_ledger(ledger: v1::Ledger, pins_images: bool) -> Result<(Ledger, Option<LoanChallenge>), Status> {
     // A restored home may take up more loans than it would make.
     if ledger.loans.len() > 8 * MAX_LOANS
         || ledger.offers.len() > MAX_OFFERS
@@ -98,7 +98,7 @@ pub(super) fn read_ledger(ledger: v1::Ledger, level: u16) -> Result<(Ledger, Opt
         is_asking: ledger.is_asking,
         lease_ms: ledger.lease_ms,
         loans: ledger.loans.into_iter().map(open).collect::<Result<_, Status>>()?,
-        offers: ledger.offers.into_iter().map(|offer| read_offer(offer, level)).collect::<Result<_, _>>()?,
+        offers: ledger.offers.into_iter().map(|offer| read_offer(offer, pins_images)).collect::<Result<_, _>>()?,
     };
     Ok((read, ledger.answers.map(read_question)))
 }
@@ -121,12 +121,12 @@ fn offer(Offer { origin, to_generation, within_ms, submit, checkpoint, declined:
 }
 
 /// Marks an invalid job as declined, so that it does not fail the rest of the ledger.
-fn read_offer(offer: v1::Offer, level: u16) -> Result<Offer, Status> {
-    let (submit, declined) = match spec::submit(offer.job.unwrap_or_default(), level) {
+fn read_offer(offer: v1::Offer, pins_images: bool) -> Result<Offer, Status> {
+    let (submit, declined) = match spec::submit(offer.job.unwrap_or_default(), pins_images) {
         Ok(submit) if !offer.item.contains('\0') => (submit, None),
         refused => {
             let why = refused.err().map_or_else(|| "its item has a NUL byte".to_owned(), |no| sanitize(no.message()));
-            (spec::submit(super::partner_service::stand_in(v1::JobSpec::default()), level)?, Some(why))
+            (spec::submit(super::partner_service::stand_in(v1::JobSpec::default()), pins_images)?, Some(why))
         }
     };
     let origin = Origin {

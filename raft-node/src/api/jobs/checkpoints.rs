@@ -59,14 +59,7 @@ impl Caller {
     }
 
     fn acts_for(&self, node: &Node) -> bool {
-        if self.machine != MachineKey::NONE {
-            // A node has no key until its first registration after the cluster became secure.
-            return [self.machine, MachineKey::NONE].contains(&node.key);
-        }
-        // An old agent relays no checkpoints, and its jobs may have no credential.
-        // On a replica's machine a job shows its account, which --run-as may have chosen.
-        let may_be_job =
-            self.person.as_ref().is_none_or(|person| matches!(person.by, AuthMethod::Account | AuthMethod::Login(..)));
-        may_be_job && node.has_old_agent()
+        // A node has no key until its first registration after the cluster became secure.
+        self.machine != MachineKey::NONE && [self.machine, MachineKey::NONE].contains(&node.key)
     }
 }

@@ -20,8 +20,8 @@ pub(super) fn hold_action(person: Option<&Person>, reason: &str, as_operator: bo
     if is_operator && (as_operator || !reason.is_empty()) { JobAction::OperatorHold } else { JobAction::Hold }
 }
 
-/// The command for an action on a job, or with `ranges` on some of its tasks. One that leaves no note stays the
-/// command of earlier releases, which every feature level has.
+/// The command for an action on a job, or with `ranges` on some of its tasks. Only one that leaves a note needs
+/// `ControlJob`.
 pub(super) fn command(job: JobId, ranges: Option<Vec<(u32, u32)>>, action: JobAction, reason: String) -> Command {
     // The plain commands refuse empty ranges, which would mean the whole job to `ControlJob`.
     let is_refused = ranges.as_ref().is_some_and(Vec::is_empty);

@@ -7,7 +7,7 @@
 //! 2. Extend each lease that has a witness, and whose nodes will all apply the new TTL.
 //! 3. Wait until those nodes have heard of it. The reply counts only their attempts, and names the other nodes.
 //!
-//! Released clients abandon a request after 5 s and repeat it. The repetition must finish in time, so nothing here
+//! Clients abandon a request after 5 s and repeat it. The repetition must finish in time, so nothing here
 //! waits for a node that is known to be silent.
 
 use std::collections::BTreeSet;
@@ -39,7 +39,7 @@ impl Api {
         let mut silent_nodes = context.silent_nodes(&state);
         let mut witness = None;
         let grows = |lease: &Lease| lease.ttl_ms < ttl_ms && state.is_extendable(lease);
-        if can_announce(&state) && state.leases.iter().any(|(_, lease)| grows(&lease.value)) {
+        if state.leases.iter().any(|(_, lease)| grows(&lease.value)) {
             // Agents learn of the extension before it takes effect, so that they can report it after a restore.
             self.commit(None, author.actor(), Command::ExtendLeases { tokens: Vec::new(), ttl_ms }).await?;
             let responding = state.nodes.iter().map(|(id, _)| *id).filter(|id| !silent_nodes.contains(id)).collect();
@@ -67,10 +67,6 @@ impl Api {
     }
 }
 
-fn can_announce(state: &State) -> bool {
-    state.meta.level >= 4
-}
-
 fn nodes_of(state: &State, token: Token) -> Vec<NodeId> {
     let Some(lease) = state.leases.get(&token) else { return Vec::new() };
     lease.value.parts.iter().map(|part| part.node).collect()
@@ -78,8 +74,7 @@ fn nodes_of(state: &State, token: Token) -> Vec<NodeId> {
 
 /// The oldest node that can store an announcement. No other is in more backups.
 fn best_witness(state: &State, silent_nodes: &BTreeSet<NodeId>) -> Option<NodeId> {
-    let oldest = state.nodes.iter().find(|(id, node)| !silent_nodes.contains(id) && !node.value.has_old_agent());
-    oldest.map(|(id, _)| *id)
+    state.nodes.iter().map(|(id, _)| *id).find(|id| !silent_nodes.contains(id))
 }
 
 /// The leases that can be extended or are long enough already, and the nodes that block the others.
@@ -109,13 +104,11 @@ fn blocking_nodes(
     silent_nodes: &BTreeSet<NodeId>,
 ) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = lease.parts.iter().map(|part| part.node).collect();
-    let has_old_agent = |id: &NodeId| state.nodes.get(id).is_none_or(|node| node.value.has_old_agent());
     match state.missing_witness(lease, witness) {
         // With a witness, only nodes that would ignore the new TTL stand in the way.
-        None => nodes.retain(|id| silent_nodes.contains(id) || has_old_agent(id)),
+        None => nodes.retain(|id| silent_nodes.contains(id) || !state.nodes.contains(id)),
         // Without one, all of the lease's nodes are named, and the node that could be its witness.
-        Some(missing) if can_announce(state) => nodes.push(missing),
-        Some(_) => {}
+        Some(missing) => nodes.push(missing),
     }
     nodes
 }

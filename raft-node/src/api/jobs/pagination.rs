@@ -418,7 +418,7 @@ mod tests {
     fn apply(state: &mut State, body: Command) {
         let clock_ms = state.meta.clock_ms + 1;
         let cmds = vec![Cmd { request: None, actor: "alice".into(), body }];
-        let entry = Entry { level: state.meta.level, clock_ms, wall_ms: 1_700_000_000_000, salt: 9, cmds };
+        let entry = Entry { level: statemachine::LEVEL, clock_ms, wall_ms: 1_700_000_000_000, salt: 9, cmds };
         state.apply(&entry).expect("this level");
     }
 

@@ -82,12 +82,8 @@ impl Api {
             check_guests(&state, &remove, job.user, &places)?;
         }
         let mut warnings = warnings(&state, &places);
-        if !is_repeated && !is_everything(&remove.paths) && state.meta.level >= 6 {
-            check_agents(&state)?;
-            if !self.check_paths(&state, &remove, &places).await? {
-                warnings
-                    .push("nobody checked that these paths exist; they are relative to each task's directory".into());
-            }
+        if !is_repeated && !is_everything(&remove.paths) && !self.check_paths(&state, &remove, &places).await? {
+            warnings.push("nobody checked that these paths exist; they are relative to each task's directory".into());
         }
         if !body.cwd.is_empty() {
             warnings.push(format!("Ares deletes nothing in {:?}, where the job may have run", body.cwd));
@@ -200,29 +196,13 @@ fn check_guests(state: &State, remove: &RemoveFiles, owner: UserId, places: &Pla
     Ok(())
 }
 
-/// An older agent would restore a removed path, and the job may start on any node.
-fn check_agents(state: &State) -> Result<(), Status> {
-    let old =
-        state.nodes.iter().filter(|(_, node)| node.value.has_agent_before_0_6() && !node.value.admin.is_revoked());
-    let names = abbreviate_names(old.map(|(_, node)| node.value.name.as_str()));
-    if names.is_empty() {
-        return Ok(());
-    }
-    let what = format!("removing a path needs agents of 0.6.0 or later on all nodes: upgrade or remove {names}");
-    Err(error::refusal(reason::CONFLICT, what))
-}
-
 fn warnings(state: &State, places: &Places) -> Vec<String> {
     let nodes: BTreeSet<NodeId> = places.known.iter().map(|place| place.node).collect();
-    let is_old = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.value.has_agent_before_0_6());
-    let (old, others): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(is_old);
-    let silent: Vec<NodeId> = others.into_iter().filter(|id| !state.serves_checkpoints(*id)).collect();
+    let silent = nodes.into_iter().filter(|id| !state.serves_checkpoints(*id));
+    let names = abbreviate_names(silent.map(|id| state.node_name(id)));
     let mut warnings = Vec::new();
-    for (nodes, when) in [(silent, "are reachable again"), (old, "have an agent of 0.6.0 or later")] {
-        let names = abbreviate_names(nodes.iter().map(|id| state.node_name(*id)));
-        if !names.is_empty() {
-            warnings.push(format!("these nodes delete their files only once they {when}: {names}"));
-        }
+    if !names.is_empty() {
+        warnings.push(format!("these nodes delete their files only once they are reachable again: {names}"));
     }
     if places.has_remote {
         warnings.push("files in a partner cluster stay there until they expire".to_owned());

@@ -39,11 +39,6 @@ impl Api {
     ) -> Result<Resubmission, Status> {
         // Require the leader, since a follower may not know the job yet.
         self.context()?;
-        let level = self.replica.level();
-        if level < 2 {
-            let what = format!("resubmit needs feature level 2, the cluster uses {level}");
-            return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
-        }
         if request.resume && request.afresh {
             return Err(error::invalid_fields(&[("resume".to_owned(), "cannot be combined with afresh".to_owned())]));
         }
@@ -66,7 +61,8 @@ impl Api {
         }
         let inherited = body.env.remove(restore::VARIABLE).map(|list| restore::read(&list)).unwrap_or_default();
         let old_body = body.clone();
-        let mut submit = submission(spec::shown(&state, &job, Some(&body)), &job, (id, body), request, level)?;
+        let mut submit =
+            submission(spec::shown(&state, &job, Some(&body)), &job, (id, body), request, state.is_at_latest_level())?;
         self.redirect_inputs(&state, &mut submit, &request.after).await?;
         let new_body = request.job.as_ref().and_then(|job| job.body.as_ref());
         let names_checkpoint = new_body.is_some_and(|body| body.env.contains_key("ARES_RESTORE_FROM"));
@@ -184,7 +180,7 @@ fn submission(
     job: &Job,
     (id, body): (JobId, Body),
     request: &v1::ResubmitJobRequest,
-    level: u16,
+    pins_images: bool,
 ) -> Result<SubmitJob, Status> {
     // The hold, times and dependencies applied only to the first run.
     (wanted.hold, wanted.begin_unix_ms, wanted.deadline_unix_ms) = (false, 0, 0);
@@ -241,7 +237,7 @@ fn submission(
         }
         array.ranges.clone_from(&request.ranges);
     }
-    let mut submit = spec::submit(wanted, level)?;
+    let mut submit = spec::submit(wanted, pins_images)?;
     if request.job.is_some() {
         // As in an update, a new total of GPUs stays on the script's node.
         if resource_update::is_for_one_node(&body) && job.spec.shape.nodes == 1 {
@@ -279,7 +275,7 @@ mod tests {
         rare: Option<JobExtras>,
         request: v1::ResubmitJobRequest,
     ) -> Result<SubmitJob, Status> {
-        let first = spec::submit(wanted.clone(), 2).expect("valid fields");
+        let first = spec::submit(wanted.clone(), true).expect("valid fields");
         let job = Job {
             spec: first.spec,
             tenant: TenantId(0),
@@ -294,7 +290,7 @@ mod tests {
             ended: None,
             unmet: 0,
         };
-        submission(wanted.clone(), &job, (JobId(17), first.body), &request, 2)
+        submission(wanted.clone(), &job, (JobId(17), first.body), &request, true)
     }
 
     fn ranges(ranges: &[(u32, u32)]) -> Vec<v1::IndexRange> {

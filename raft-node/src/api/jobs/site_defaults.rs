@@ -12,14 +12,13 @@ use crate::api::{Api, errors, spec};
 impl Api {
     /// The command for a new job. Resubmitted jobs and partners' jobs keep the defaults that they first got.
     pub(in crate::api) fn new_job(&self, user: &str, mut job: v1::JobSpec) -> Result<SubmitJob, Status> {
-        let level = self.replica.level();
         if job.tenant.is_empty() {
             let own = self.replica.with_state(|state| state.default_tenant_of(user).map(|tenant| tenant.name.clone()));
             job.tenant = own.unwrap_or_default();
         }
         match self.replica.with_state(|state| (!state.meta.job_defaults.flags.is_empty()).then(|| state.clone())) {
-            Some(state) => with_defaults(&state, user, job, level),
-            None => spec::submit(job, level),
+            Some(state) => with_defaults(&state, user, job),
+            None => spec::submit(job, self.replica.with_state(State::is_at_latest_level)),
         }
     }
 }
@@ -38,7 +37,7 @@ pub(in crate::api) fn validate(api: &Api, state: &State) -> Result<(), Status> {
     sample.body.get_or_insert_default().argv = vec!["true".to_owned()];
     let shape = sample.shape.get_or_insert_default();
     shape.gpus_per_rank = shape.gpus_per_rank.max(1);
-    let submit = spec::submit(sample, statemachine::LEVEL)?;
+    let submit = spec::submit(sample, state.is_at_latest_level())?;
     check_submission_fields(state, &submit).map_err(|rejection| errors::rejected(&rejection))?;
     api.replica.proposer().check(Command::SubmitJob(Box::new(submit))).map_err(|error| errors::not_proposed(api, error))
 }
@@ -57,7 +56,7 @@ pub(in crate::api) fn changes_what_jobs_run(before: &State, after: &State) -> Re
 }
 
 /// Skips each default that would get the job refused, such as a time limit above its tenant's maximum.
-fn with_defaults(state: &State, user: &str, job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> {
+fn with_defaults(state: &State, user: &str, job: v1::JobSpec) -> Result<SubmitJob, Status> {
     let site = stored_spec(state)?;
     let mut keys = keys_in(&state.meta.job_defaults.flags);
     let tenant = if job.tenant.is_empty() { "default" } else { &job.tenant };
@@ -66,7 +65,7 @@ fn with_defaults(state: &State, user: &str, job: v1::JobSpec, level: u16) -> Res
         keys.retain(|key| key.name != "time-limit");
     }
     let attempt = |keys: &[&Key]| {
-        let submit = spec::submit(merged(job.clone(), site.clone(), keys), level).ok()?;
+        let submit = spec::submit(merged(job.clone(), site.clone(), keys), state.is_at_latest_level()).ok()?;
         check_submission(state, user, &submit).is_ok().then_some(submit)
     };
     let completed = attempt(&keys).or_else(|| {
@@ -79,7 +78,7 @@ fn with_defaults(state: &State, user: &str, job: v1::JobSpec, level: u16) -> Res
         }
         attempt(&kept)
     });
-    let original = spec::submit(job, level);
+    let original = spec::submit(job, state.is_at_latest_level());
     let Some(completed) = completed else { return original };
     // A job can be valid only with the defaults: one that names a GPU type, and takes the site's count.
     let request_digest = original.ok().map(|submit| request_digest(state, &Command::SubmitJob(Box::new(submit))));

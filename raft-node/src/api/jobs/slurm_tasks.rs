@@ -159,7 +159,7 @@ mod tests {
             v1::Shape { nodes: 2, gpus_per_rank: 4, cores_per_rank: 8, mem_mib_per_rank: 800, ..Default::default() };
         let body = v1::Body { argv: vec!["true".into()], ..Default::default() };
         let job = v1::JobSpec { shape: Some(shape), body: Some(body), ..Default::default() };
-        let mut shape = crate::api::spec::submit(job, statemachine::LEVEL).expect("valid fields").spec.shape;
+        let mut shape = crate::api::spec::submit(job, true).expect("valid fields").spec.shape;
         let [mut needs, mut repeated] = <[RequirementsUpdate; 2]>::default();
         follow_tasks(&mut env, &shape, (nodes, tasks), &mut needs, &mut FieldErrors::default());
         let Some(NewGpus::OnEach(gpus)) = needs.gpus else { panic!("{needs:?}") };

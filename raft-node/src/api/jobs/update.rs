@@ -2,8 +2,8 @@
 
 use api_model::request::update::{self, Field};
 use proto::v1;
+use statemachine::JobId;
 use statemachine::command::{NewOption, NewOrder, SubmitJob, UpdateJob};
-use statemachine::{JobId, LEVEL};
 use tonic::Status;
 
 use super::{resource_update, slurm_tasks};
@@ -63,7 +63,7 @@ fn read_options(names: &[String], mut job: v1::JobSpec) -> Result<Vec<NewOption>
     job.shape.get_or_insert_default().gpus_per_rank = 1;
     let tenant = job.tenant.clone();
 
-    let SubmitJob { spec, body, .. } = spec::submit(job, LEVEL)?;
+    let SubmitJob { spec, body, .. } = spec::submit(job, true)?;
     let selector = spec.shape.node_selector.clone().unwrap_or_default();
     let mail = body.attached.unwrap_or_default().mail;
     let mut fields = FieldErrors::default();

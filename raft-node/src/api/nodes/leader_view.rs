@@ -62,7 +62,7 @@ impl LeaderView {
 }
 
 impl Api {
-    /// Refreshes a follower's cached view. Keeps the old one if the leader does not respond or lacks this RPC.
+    /// Refreshes a follower's cached view. Keeps the old one if the leader does not respond.
     pub(crate) async fn ask_for_silence(&self) {
         if self.board.context().is_some() || self.silence.is_fresh() {
             return;

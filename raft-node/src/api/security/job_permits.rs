@@ -93,8 +93,7 @@ impl Api {
         if is_own && role >= Role::User {
             return self.permit(job, true, person.grant(Role::User));
         }
-        // Agents up to release 0.5.0 accept only this permit for a signal.
-        if role >= Role::Admin && purpose != Purpose::List {
+        if role >= Role::Admin && purpose == Purpose::Run {
             audit("commands could be run in it");
             return self.permit(job, true, person.grant(Role::Admin));
         }

@@ -8,7 +8,7 @@ use proto::v1::{KeyHolder, KeyStage, KeysHeld, KeysOrder, RenewProgress, RenewRe
 use proto::{error, reason};
 use statemachine::auth::rbac::{ROOT, abbreviate_names};
 use statemachine::command::Command;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::api::Api;
 use crate::api::admin::change_log::Author;
@@ -92,11 +92,6 @@ impl Api {
         }
         let (author, wanted) = (Author::from_request(&request), request.into_inner());
         let context = self.context()?;
-        if self.replica.level() < 2 {
-            let what = "the cluster uses feature level 1 (release 0.1.0): once all replicas are upgraded, run ares \
-                 cluster level 2";
-            return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
-        }
         // Block membership changes and concurrent rotation steps.
         let _turn = self.replica.inner.changes.turn().await;
         let members = self.replica.members();
@@ -123,9 +118,6 @@ impl Api {
         let lacks = if id == self.replica.id() { 0 } else { last_log_index.saturating_sub(member.matched_index) };
         let held = self.order(&member, KeysOrder::default()).await;
         let obstacle = match &held {
-            Err(status) if status.code() == Code::Unimplemented => {
-                Some(format!("replica {id} at {at} is too old: install this release there first"))
-            }
             Err(_) => Some(format!(
                 "replica {id} at {at} is not responding: start it, or remove it with ares cluster remove {id}"
             )),
@@ -261,7 +253,7 @@ impl Api {
 
 fn missing_certificates_message(machines: &[String]) -> String {
     format!(
-        "machines without a certificate: {}. Running agents get one automatically. Start or upgrade these \
+        "machines without a certificate: {}. Running agents get one automatically. Start these \
          agents, or remove the nodes with ares node remove",
         abbreviate_names(machines.iter().map(String::as_str))
     )

@@ -53,11 +53,6 @@ impl v1::services_server::Services for Api {
             recreate,
         };
         let template = self.new_job(&requests::user(person, &user)?, job.unwrap_or_default())?;
-        // The state machine would name only the dependency that an input implies.
-        if !template.body.inputs.is_empty() && self.replica.level() < 6 {
-            let what = "a service with --input needs feature level 6: see ares cluster level";
-            return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
-        }
         let warning = self.submission_warning(person, template.spec.nice().into(), template.spec.lease_ttl_ms);
         let deploy = DeployService { name: name.clone(), template, settings, starts_now };
         self.commit_as(person, &request_id, &user, Command::DeployService(Box::new(deploy))).await?;

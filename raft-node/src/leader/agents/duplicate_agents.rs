@@ -12,7 +12,7 @@ use statemachine::command::{Command, LaunchFault, NodeOut, PartReport, RegisterN
 use statemachine::nodes::fit::{HOST_IS_ALIVE, RENAMED};
 use statemachine::record::{Gpu, Node, NodeAdmin, PartState};
 use statemachine::{GpuUuid, NodeId, State, Token};
-use tonic::{Code, Status};
+use tonic::Status;
 use trust::Tls;
 
 use crate::leader::LeaderContext;
@@ -30,15 +30,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ProbeResult {
     /// An agent that identifies itself.
-    Agent {
-        machine: Vec<u8>,
-        boot: Vec<u8>,
-        instance: Vec<u8>,
-    },
-    /// A server without the Identify RPC: an agent of 0.1.0, or another program that has taken the port.
-    Unnamed,
+    Agent { machine: Vec<u8>, boot: Vec<u8>, instance: Vec<u8> },
     /// The machine is up, but refuses the connection.
     Closed,
+    /// Nothing answers, or a program that is no agent.
     Silence,
 }
 
@@ -73,7 +68,6 @@ fn judge(older: &Node, newer: &RegisterNode, instance: &[u8], found: &ProbeResul
             RegistrationDecision::Takes
         }
         _ if is_itself => RegistrationDecision::Takes,
-        ProbeResult::Unnamed if older.version == "0.1.0" => RegistrationDecision::Refused,
         _ => RegistrationDecision::Waits,
     }
 }
@@ -92,7 +86,6 @@ async fn probe(address: &str, tls: Option<Tls>) -> ProbeResult {
             let v1::IdentifyReply { machine_id, boot_id, instance, .. } = reply.into_inner();
             ProbeResult::Agent { machine: machine_id.to_vec(), boot: boot_id.to_vec(), instance: instance.to_vec() }
         }
-        Ok(Err(status)) if status.code() == Code::Unimplemented => ProbeResult::Unnamed,
         _ => ProbeResult::Silence,
     }
 }
@@ -367,7 +360,7 @@ mod tests {
     fn a_new_agent_replaces_the_old_one_only_once_it_is_gone() {
         use RegistrationDecision::{Refused, Takes, Waits};
         let mut world = World::new();
-        let first = RegisterNode { address: "10.0.0.1:7500".into(), version: "0.2.0".into(), ..new_node("n1", 1, 0) };
+        let first = RegisterNode { address: "10.0.0.1:7500".into(), ..new_node("n1", 1, 0) };
         let (id, _) = world.register(first.clone());
         let older = world.state.nodes.get(&id).unwrap().value.clone();
         let rule = |newer: &RegisterNode, found: ProbeResult| judge(&older, newer, &[2; 16], &found);
@@ -375,13 +368,11 @@ mod tests {
         let restarted = RegisterNode { address: "10.0.0.1:9".into(), ..first.clone() };
         assert_eq!(rule(&restarted, ProbeResult::Closed), Takes);
         assert_eq!(rule(&restarted, ProbeResult::Silence), Takes, "a firewall between replicas and agents");
-        assert_eq!(rule(&restarted, ProbeResult::Unnamed), Takes);
         assert_eq!(rule(&restarted, agent(&first, 2)), Takes, "itself, by another address");
         assert_eq!(rule(&restarted, agent(&first, 1)), Refused, "a machine that was resumed twice");
 
         let clone = RegisterNode { address: "10.0.0.2:7500".into(), boot_id: [9; 16], ..first.clone() };
         assert_eq!(rule(&clone, agent(&first, 1)), Refused);
-        assert_eq!(rule(&clone, ProbeResult::Unnamed), Waits, "another program has the port");
         assert_eq!(rule(&clone, ProbeResult::Silence), Waits);
         assert_eq!(rule(&clone, ProbeResult::Closed), Waits, "its own log port may be closed by a rule");
 

@@ -14,11 +14,12 @@ pub struct HealthReports(Mutex<BTreeMap<NodeId, ReportHealthRequest>>);
 impl HealthReports {
     pub fn record(&self, report: &ReportHealthRequest) {
         let node = NodeId(report.node_id);
-        // Older agents report only changes, so their last report may be stale.
-        match report.troubles.as_ref().is_some_and(|troubles| !troubles.gpus.is_empty() || is_unfit(&report.unfit)) {
-            true => self.map().insert(node, ReportHealthRequest { facts: Vec::new(), ..report.clone() }),
-            false => self.map().remove(&node),
-        };
+        let has_gpu_trouble = report.troubles.as_ref().is_some_and(|troubles| !troubles.gpus.is_empty());
+        if has_gpu_trouble || is_unfit(&report.unfit) {
+            self.map().insert(node, ReportHealthRequest { facts: Vec::new(), ..report.clone() });
+        } else {
+            self.map().remove(&node);
+        }
     }
 
     pub fn get(&self, node: NodeId) -> Option<ReportHealthRequest> {

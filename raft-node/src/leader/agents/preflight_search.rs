@@ -135,7 +135,7 @@ impl Search {
     }
 }
 
-/// Whether the node has all that the job needs; `None` = its agent does not answer, or is of an earlier release.
+/// Whether the node has all that the job needs; `None` = its agent does not answer.
 async fn ask(address: String, body: v1::JobBody, tls: Option<Tls>) -> Option<bool> {
     let client = Client::new(Vec::new(), Identity::default().trusting(tls));
     let mut agent = AgentFilesClient::new(client.transport_to_agent(&address).ok()?);

@@ -13,9 +13,6 @@ const MAX_CANDIDATES: usize = 128;
 
 /// The command to propose, if the copies of one of these sets are not where they should be.
 pub fn due<'a>(state: &State, sets: impl Iterator<Item = (JobId, &'a CheckpointSet)>) -> Option<Command> {
-    if state.meta.level < 5 {
-        return None;
-    }
     let of_jobs = sets.map(|(job, set)| changes(state, job, set)).filter(|changes| !changes.is_empty());
     let placements: Vec<CopyPlacement> = of_jobs.take(MAX_JOBS_PER_COMMAND).flatten().collect();
     (!placements.is_empty()).then_some(Command::PlaceCopies { placements })

@@ -55,8 +55,7 @@ impl OutageMonitor {
                 && (had_reconnected || uninterrupted_ms >= RECONNECT_TIMEOUT_MS)
         };
         let unreachable: Vec<NodeId> = silent.iter().copied().filter(is_due).take(MAX_CONFIRMED_NODES).collect();
-        (state.meta.level >= 6 && !unreachable.is_empty())
-            .then_some(Command::RecordReachability { unreachable, reachable: Vec::new() })
+        (!unreachable.is_empty()).then_some(Command::RecordReachability { unreachable, reachable: Vec::new() })
     }
 }
 

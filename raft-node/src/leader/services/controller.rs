@@ -80,7 +80,7 @@ impl Controller {
         mut leaving: Vec<Token>,
     ) -> Vec<(&'a str, ScaleAction)> {
         let mut queued: Vec<Queued<'a>> = scalers.iter().flat_map(Scaler::queued).collect();
-        if queued.is_empty() || state.meta.level < 5 {
+        if queued.is_empty() {
             return Vec::new();
         }
         if queued.len() > MAX_FITS_PER_ROUND {

@@ -112,7 +112,7 @@ impl StallDetector {
         let leases = || state.leases.iter().filter(|(_, lease)| lease.value.verdict.is_none());
         let witnesses: Vec<_> =
             leases().filter_map(|(token, lease)| self.witness(state, *token, &lease.value)).collect();
-        self.outage_ms = correlation::outage_ms(&witnesses).filter(|_| state.meta.level >= 4);
+        self.outage_ms = correlation::outage_ms(&witnesses);
         let due = leases()
             .filter_map(|(token, lease)| {
                 Some((*token, self.check(state, *token, &lease.value, before.get(token), now_ms)?))
@@ -191,12 +191,6 @@ impl StallDetector {
         let (_, busiest) = parts.iter().max_by_key(|(_, part)| part.active_seconds)?;
         let unusual_ms = busiest.longest_pause_ms.saturating_mul(FLAG_FACTOR).max(MIN_FLAG_SILENCE_MS);
         let quiet_ms = busiest.longest_pause_ms.saturating_mul(QUIET_FACTOR).max(MIN_QUIET_MS);
-        // A downgraded agent knows nothing of the progress that the job states.
-        if parts.iter().any(|(_, part)| part.output_silent_ms.is_none())
-            && state.body(lease.task.job)?.progress.is_some()
-        {
-            return None;
-        }
         let shortest = |of: fn(&PartActivity) -> u64| {
             parts.iter().map(|(at_ms, part)| of(part).saturating_sub(at_ms - until_ms)).min()
         };

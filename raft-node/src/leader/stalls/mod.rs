@@ -28,12 +28,10 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let mut state = context.replica.state();
-        if state.meta.level >= 3 {
-            state.meta.move_on(context.leadership.clock_ms(), context.replica.wall_ms(&context.leadership));
-            let due = context.stalls().due(&state, context.now_ms());
-            futures::future::join_all(due.into_iter().map(|(token, change)| propose(&context, &state, token, change)))
-                .await;
-        }
+        state.meta.move_on(context.leadership.clock_ms(), context.replica.wall_ms(&context.leadership));
+        let due = context.stalls().due(&state, context.now_ms());
+        futures::future::join_all(due.into_iter().map(|(token, change)| propose(&context, &state, token, change)))
+            .await;
     }
 }
 

@@ -12,7 +12,7 @@ use crate::raft::types::Peer;
 /// The result of probing an address for a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// The replica responded with this process number; 0 if its version does not report one.
+    /// The replica responded with this process number.
     Replica(u64),
     /// Another replica, or none.
     Nothing,
@@ -139,7 +139,6 @@ mod tests {
         assert_eq!(evaluate_announcement(ProbeResult::Nothing, mine, 7), Verdict::Moves);
         assert_eq!(evaluate_announcement(mine, mine, 7), Verdict::Moves, "one process at two addresses");
         assert_eq!(evaluate_announcement(other, mine, 7), Verdict::Taken, "a copy beside its original");
-        assert_eq!(evaluate_announcement(ProbeResult::Replica(0), mine, 7), Verdict::Taken, "... of an older program");
         assert_eq!(
             evaluate_announcement(ProbeResult::Nothing, ProbeResult::Nothing, 7),
             Verdict::Stays,

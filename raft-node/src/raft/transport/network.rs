@@ -327,7 +327,7 @@ async fn missing_files(
     timeout: Duration,
 ) -> Result<Option<Vec<String>>, Status> {
     let request = MissingFilesRequest { manifest: files.manifest_bytes().into() };
-    // Retry once, since the connection may predate a follower's restart. The first release lacks this RPC.
+    // Retry once, since the connection may predate a follower's restart.
     for _ in 0..2 {
         match with_timeout(timeout, client.missing_files(request.clone())).await {
             Ok(reply) => return Ok(Some(reply.into_inner().names)),

@@ -67,9 +67,9 @@ pub fn seal<T: Wire>(value: &T) -> PeerBytes {
     PeerBytes { crc: crc32fast::hash(&data), data }
 }
 
-/// Reads a message from [`seal`], or from an older program, which sends no checksum.
+/// Reads a message from [`seal`].
 pub fn open<T: Wire>(message: PeerBytes) -> Result<T> {
-    if message.crc != 0 && message.crc != crc32fast::hash(&message.data) {
+    if message.crc != crc32fast::hash(&message.data) {
         return Err(WireError::Changed);
     }
     decode(message.data)
@@ -540,11 +540,6 @@ mod tests {
     fn a_corrupted_byte_fails_the_checksum() {
         let sealed = seal(&Vote::new_committed(7, 300));
         assert_eq!(open(sealed.clone()), Ok(Vote::new_committed(7, 300)));
-        assert_eq!(
-            open(PeerBytes { crc: 0, ..sealed.clone() }),
-            Ok(Vote::new_committed(7, 300)),
-            "of an older replica"
-        );
         for at in 0..sealed.data.len() {
             let mut data = sealed.data.to_vec();
             data[at] ^= 1;

@@ -38,12 +38,6 @@ fn an_instance_borrows_reserved_gpus_without_delaying_the_planned_start() {
 }
 
 #[test]
-fn below_level_5_an_instance_does_not_borrow_reserved_gpus() {
-    let mut lab = Lab::with_gap(World { level: 4, ..World::new() }, 6 * HOUR_MS);
-    assert_eq!((lab.request(1), lab.refuses()), (vec![Pending], false));
-}
-
-#[test]
 fn a_busy_instance_returns_borrowed_gpus_when_the_job_could_start_early() {
     let mut lab = Lab::with_gap(World::new(), 6 * HOUR_MS);
     lab.request(1);

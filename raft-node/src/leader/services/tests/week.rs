@@ -56,8 +56,8 @@ fn service(name: &str, gpu_count: u16) -> DeployService {
 }
 
 impl Week {
-    fn run(seed: u64, level: u16, length_ms: u64) -> Totals {
-        let mut lab = Lab::in_world(World { level, ..World::new() }, &[8; 4], deployment(0, 1));
+    fn run(seed: u64, length_ms: u64) -> Totals {
+        let mut lab = Lab::in_world(World::new(), &[8; 4], deployment(0, 1));
         for (name, gpu_count) in SERVICES {
             assert_eq!(lab.world.deploy(service(name, gpu_count)), None);
         }
@@ -237,18 +237,11 @@ impl Week {
 #[test]
 fn services_delay_no_job_in_a_simulated_week() {
     let seed = std::env::var("ARES_TEST_SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    let totals = Week::run(seed, statemachine::LEVEL, 7 * DAY_MS);
+    let totals = Week::run(seed, 7 * DAY_MS);
     let Totals { demand_ms, served_ms, kept_promises, borrowers, fallbacks, fully_lent, .. } = &totals;
     println!("{served_ms} of {demand_ms} ms served, {} borrowers, {kept_promises} starts kept", borrowers.len());
     println!("{} jobs lent their last idle GPU", fully_lent.len());
     assert_eq!((totals.needless_wait_ms, &totals.slipped), (0, &vec![]));
     assert_eq!(totals.unprotected, BTreeSet::new());
     assert!(borrowers.len() > 20 && fallbacks.len() > 3 && *kept_promises > 10 && !fully_lent.is_empty(), "{totals:?}");
-}
-
-#[test]
-fn the_simulation_detects_needless_waits_at_feature_level_4() {
-    let totals = Week::run(1, 4, 2 * DAY_MS);
-    println!("{totals:?}");
-    assert!(totals.needless_wait_ms > HOUR_MS, "{totals:?}");
 }
