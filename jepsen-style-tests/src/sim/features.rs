@@ -66,7 +66,7 @@ features! {
     Snapshots,
     /// Servers, their clients, and services.
     Services,
-    /// The cluster starts at an older feature level, which an operator raises during the faults.
+    /// The cluster starts at the previous release's feature level, which an operator raises during the faults.
     Upgrade,
     /// Restores use `--hold`, and all records of extended leases are lost.
     RestoreHold,

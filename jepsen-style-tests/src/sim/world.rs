@@ -311,9 +311,6 @@ impl World {
     }
 
     pub fn violate(&mut self, invariant: &str, detail: String) {
-        if self.setup.upgrade.exempts(invariant) {
-            return self.sometimes.hit_code("an older level showed its released behaviour", invariant);
-        }
         let ends = self.looked_for.is_empty() || self.looked_for.contains(&invariant) || invariant == "liveness";
         let place = if ends { &mut self.failure } else { &mut self.passed_over };
         place.get_or_insert_with(|| Failure { invariant: invariant.to_owned(), detail, at_ms: self.now / 1_000 });

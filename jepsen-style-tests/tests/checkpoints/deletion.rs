@@ -70,23 +70,10 @@ fn a_partial_report_from_a_low_disk_evicts_a_surplus_copy_unless_it_is_needed_ag
     }
 }
 
-/// An agent of 0.4.0 deletes what `assignments` omits.
-#[test]
-fn the_leaders_sync_reply_lists_surplus_checkpoint_copies_too() {
-    let mut site = with_surplus();
-    site.agents[0].core.request_sync();
-    let request = site.agents[0].core.begin_sync().unwrap();
-    let reply = sync::reply(&site.world.state, &Default::default(), node(0), &request, |_, _| None);
-    assert_eq!(reply.assignments.into_iter().filter_map(|it| it.shard).collect::<Vec<_>>(), request.copies);
-}
-
 #[test]
 fn disk_use_is_bounded_if_the_leader_never_marks_copies_obsolete() {
     let mut site = with_durable(2, &[0]);
-    site.rewrite_reply = |reply| {
-        reply.obsolete.clear();
-        reply.assignments.retain(|assignment| !assignment.is_surplus);
-    };
+    site.rewrite_reply = |reply| reply.obsolete.clear();
     for _ in 0..20 {
         site.save();
         site.settle();

@@ -37,11 +37,10 @@ fn offered_copies(site: &Site) -> [Vec<u64>; 2] {
 
 /// Nodes fall silent and return at random before the exit, during the capture and during the copy. An exit may be
 /// reported before its node's return is recorded. The planner tries to restart the job at every step.
-fn resume_after_short_outages(seed: u64, level: u16) -> Option<u64> {
+fn resume_after_short_outages(seed: u64) -> Option<u64> {
     let (mut rng, width) = (Rng::new(seed, 0), 1 + seed as usize % 2);
     let (gang, next_gang) = (&[0, 1][..width], &[2, 1][..width]);
     let mut site = after_first_save(gang);
-    (site.world.level, site.world.state.meta.level) = (level, level);
     site.run(Command::Requeue { job: site.job });
     let mut unreported = gang.to_vec();
     // All steps together take less time than a job waits.
@@ -72,9 +71,8 @@ fn resume_after_short_outages(seed: u64, level: u16) -> Option<u64> {
 #[test]
 fn short_outages_around_an_exit_lose_no_save() {
     for seed in 0..32 {
-        assert_eq!(resume_after_short_outages(seed, statemachine::LEVEL), Some(AFTER_EXIT), "seed {seed}");
+        assert_eq!(resume_after_short_outages(seed), Some(AFTER_EXIT), "seed {seed}");
     }
-    assert!((0..32).any(|seed| resume_after_short_outages(seed, 5) == Some(1)), "level 5 does lose saves");
 }
 
 #[test]
@@ -154,15 +152,6 @@ fn restores_that_failed_before_an_outage_ended_cause_no_fallback() {
     assert_eq!(site.start(&[1]), None);
     site.set_down(0, false);
     assert_eq!(site.start(&[1]), Some(2));
-}
-
-#[test]
-fn below_level_6_a_job_does_not_wait_for_a_silent_node() {
-    let mut site = after_first_save(&[0]);
-    (site.world.level, site.world.state.meta.level) = (5, 5);
-    site.preempt();
-    site.set_down(0, true);
-    assert_eq!((site.start(&[1]), site.set().uncopied.len()), (Some(1), 0));
 }
 
 #[test]

@@ -51,14 +51,6 @@ fn the_entries_of_all_syncs_grow_in_proportion_to_the_jobs() {
 }
 
 #[test]
-fn a_leader_of_0_5_0_gets_only_full_reports() {
-    let mut site = with_jobs(3, |reply| reply.accepts_partial = false);
-    let job = site.job;
-    let report = report_on(&mut site, job);
-    assert_eq!((report.only_jobs.len(), report.copies.len()), (0, 3));
-}
-
-#[test]
 fn an_unanswered_partial_report_is_followed_by_a_full_one() {
     let mut site = with_jobs(3, |_| {});
     let job = site.job;

@@ -91,7 +91,11 @@ fn after_a_restore_the_exit_of_an_earlier_attempt_does_not_displace_a_later_save
                 let number = at as u8 + 1;
                 let registration = world::new_node(&format!("n{number}"), number, 1);
                 let dead = if first_gang.contains(&at) { vec![first_token] } else { Vec::new() };
-                site.world.register(RegisterNode { version: "0.5.0".into(), dead, ..registration });
+                site.world.register(RegisterNode {
+                    version: vocabulary::release::PREVIOUS.into(),
+                    dead,
+                    ..registration
+                });
                 site.restart(at);
                 site.settle_on(&[at]);
                 assert!(site.set().versions.is_sorted_by_key(|version| version.id), "{case}");
@@ -115,14 +119,6 @@ fn a_checkpoint_on_shared_storage_does_not_discard_the_directory() {
     site.settle();
     site.run(Command::Checkpoint { token: site.token, path: "/shared/step-2".into(), step: 2 });
     assert_eq!(site.saved(), [(1, 2)]);
-}
-
-#[test]
-fn an_old_agent_gets_no_copy_of_a_persistent_directory() {
-    let mut site = persisting(2);
-    site.world.register(RegisterNode { version: "0.4.0".into(), ..world::new_node("n2", 2, 1) });
-    finish(&mut site);
-    assert_eq!(site.holders(), [0]);
 }
 
 #[test]

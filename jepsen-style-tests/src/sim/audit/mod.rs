@@ -146,7 +146,7 @@ impl World {
         self.audit_claims(state);
         self.audit_versions(state);
         let Ok(events) = state.events_since(seen) else {
-            // A restore drops the events of its entry, in which a deadline can end a job below feature level 4.
+            // A restore drops the events of its entry.
             let ended = state.jobs.iter().filter(|(_, job)| job.value.ended.is_some());
             return self.audit.log.jobs.extend(ended.map(|(id, _)| (*id, true)));
         };

@@ -32,7 +32,7 @@ pub struct NodeCrasher {
 impl World {
     /// Begins the scenario once no fault has an effect any more. Returns false if it is over, or impossible.
     pub(crate) fn begin_node_crasher(&mut self, state: &State) -> bool {
-        if self.audit.crasher.has_begun || state.meta.level < 6 {
+        if self.audit.crasher.has_begun {
             return false;
         }
         if !self.is_calm_at(self.now) {

@@ -44,12 +44,11 @@ impl World {
             // The program fails for a suspended node.
             if !self.nodes[agent].up {
                 self.sometimes.hit(FENCED);
-                let record =
-                    state.nodes.get(&node).filter(|_| state.meta.level >= 4).map(|known| Command::RecordFencing {
-                        node,
-                        boot_id: known.value.boot_id,
-                        status: FenceStatus::Fenced { epoch: known.value.epoch },
-                    });
+                let record = state.nodes.get(&node).map(|known| Command::RecordFencing {
+                    node,
+                    boot_id: known.value.boot_id,
+                    status: FenceStatus::Fenced { epoch: known.value.epoch },
+                });
                 for command in record.into_iter().chain(confirmations(&state, node)) {
                     self.enter(at, cmd_of(FENCING_ACTOR, command), Waiter::Duty);
                 }
@@ -80,7 +79,7 @@ impl World {
             let stored = disk.and_then(|disk| disk.extensions.get(&state.meta.generation));
             stored.is_some_and(|it| it.ttl_ms >= ttl_ms && it.next_node_id >= state.meta.next_node)
         });
-        // `--hold` must also cover a leader of 0.3.0, which needs no witness.
+        // `--hold` must also cover an extension without a witness, as an earlier release may have stored one.
         let needs_witness = !self.setup.has(Feature::RestoreHold);
         tokens.retain(|token| {
             let lease = state.leases.get(token);

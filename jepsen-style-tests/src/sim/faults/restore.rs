@@ -55,15 +55,13 @@ impl World {
             self.net.cuts.push(NetworkPartition::Parted(agent));
             self.checkpoints.forget_agent(agent);
         }
-        let mut level = state.meta.level;
         let mut cmds = vec![cmd_of("operator", Command::Restore { generation: self.restores, within_ms: 0 })];
         if self.setup.has(Feature::RestoreHold) {
-            level = LEVEL;
             cmds.push(cmd_of("operator", Command::HoldRestore));
             self.nodes.iter_mut().for_each(|node| node.disk.extensions.clear());
         }
         let entry = Entry {
-            level,
+            level: LEVEL,
             clock_ms: state.meta.clock_ms,
             wall_ms: EPOCH_MS + (self.now / 1_000) as i64,
             salt: self.rng.draw(),

@@ -37,8 +37,7 @@ impl World {
         for (name, owner) in SERVICES {
             let deploy = |rng: &mut Rng, is_broken| {
                 let (template, settings) = (draw_template(rng, &self.setup, is_broken), draw_settings(rng));
-                // A cluster at an older level would refuse the deployment.
-                let starts_now = rng.chance(200) && !self.setup.has(Feature::Upgrade);
+                let starts_now = rng.chance(200);
                 let deploy = DeployService { name: name.to_owned(), template, settings, starts_now };
                 ServiceEvent::Send(owner, Command::DeployService(Box::new(deploy)))
             };

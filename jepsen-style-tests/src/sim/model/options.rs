@@ -47,9 +47,7 @@ pub fn add(setup: &Setup, job: &mut SubmitJob, n: usize, at_ms: u64) -> &'static
     job.tenant = rng.pick(&TEAMS).to_owned();
     job.hold = rng.chance(10);
     for &(feature, permille) in USAGE {
-        // A cluster at an older level would refuse the job.
-        let is_supported = feature != Feature::Persist || !setup.has(Feature::Upgrade);
-        if rng.chance(permille) && setup.has(feature) && is_supported {
+        if rng.chance(permille) && setup.has(feature) {
             add_feature(feature, rng, (job, &mut script), n, at_ms);
         }
     }

@@ -19,11 +19,10 @@ pub(super) fn command(subject: JobId, user: &str, job: &SubmitJob) -> Command {
 }
 
 impl World {
-    /// A cluster at an older level would refuse the command.
     pub(super) fn removes_files(&self, n: usize) -> bool {
         let has_files =
             [Feature::Snapshots, Feature::Inputs, Feature::Persist].into_iter().any(|it| self.setup.has(it));
-        has_files && n % 4 == 1 && !self.setup.has(Feature::Upgrade)
+        has_files && n % 4 == 1
     }
 
     /// `state` is from after the entry in which the removal was accepted.
