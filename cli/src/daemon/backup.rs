@@ -156,7 +156,7 @@ fn save(path: &Path, join_token: &Secret, ca_key: Option<&Path>, global: &Global
         Format::Json | Format::Jsonl => {
             output::json(&json!({ "path": path, "id": saved.id.to_string(), "bytes": saved.size() }))
         }
-        Format::Name => println!("{}", path.display()),
+        Format::Name => output::data_line(path.display()),
         Format::Table => println!("{}: entry {}, {} bytes", path.display(), saved.id.0.index, saved.size()),
     }
     Ok(ExitCode::SUCCESS)
@@ -193,7 +193,7 @@ fn rotate(backups: &Path, keep: u16, replica_dir: Option<PathBuf>, mut global: G
         .map_err(|error| file_error(&record, &error))?;
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "path": path, "deleted": deleted })),
-        Format::Name => println!("{}", path.display()),
+        Format::Name => output::data_line(path.display()),
         Format::Table => {
             println!("Saved and verified {}", path.display());
             deleted.iter().for_each(|old| println!("Deleted {}", old.display()));

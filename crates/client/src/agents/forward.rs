@@ -280,7 +280,7 @@ impl Acceptor<'_> {
         if let Err(Failure { message, .. }) = async { self.forward(socket?, open).await }.await
             && self.last_error.replace(message.clone()) != message
         {
-            eprintln!("Cannot forward a connection: {}.", output::visible(&message));
+            eprintln!("Cannot forward a connection: {message}.");
         }
     }
 

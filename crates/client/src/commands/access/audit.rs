@@ -77,7 +77,7 @@ fn list(args: &Args, global: &Global) -> Outcome {
     }
     if global.output == Format::Jsonl {
         // Verbatim, since the next record holds this line's hash.
-        records.iter().for_each(|(_, line)| println!("{line}"));
+        records.iter().for_each(|(_, line)| output::data_line(line));
         return Ok(ExitCode::SUCCESS);
     }
     let rows = records.into_iter().map(|(record, _)| row(record, node));

@@ -104,7 +104,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     };
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "cluster": name })),
-        Format::Name => println!("{name}"),
+        Format::Name => output::data_line(&name),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)

@@ -3,7 +3,6 @@
 use futures::{StreamExt, stream};
 use proto::{Client, v1};
 
-use crate::output::visible;
 use crate::selectors::{Target, each_page, reasons};
 
 const MAX_CONCURRENT: usize = 64;
@@ -57,7 +56,7 @@ impl Review {
             stream::iter(&targets).map(|target| holds_of(client, target)).buffered(MAX_CONCURRENT).collect().await;
         let mut selected: Vec<(Target, String)> = Vec::new();
         for (target, reasons) in targets.iter().zip(found) {
-            selected.extend(reasons.map(|reasons| (target.clone(), visible(&reasons.join("; ")))));
+            selected.extend(reasons.map(|reasons| (target.clone(), reasons.join("; "))));
         }
         let mut kept = Vec::new();
         let groups = if is_bulk { reasons::to_keep(selected.clone()) } else { Default::default() };

@@ -8,7 +8,7 @@ use vocabulary::removal::EVERYTHING;
 use crate::connect::{client, runtime, user};
 use crate::exit::{CONFLICT, Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
-use crate::output::{self, Format, visible};
+use crate::output::{self, Format};
 use crate::selectors::JobSelector;
 
 /// Arguments of `ares rm`.
@@ -36,7 +36,7 @@ EXAMPLES:
 pub fn run(args: Args, global: Global) -> Outcome {
     let client = client(&global)?;
     let Args { job, mut paths } = args;
-    let what = if paths.is_empty() { "all files".to_owned() } else { visible(&paths.join(" ")) };
+    let what = if paths.is_empty() { "all files".to_owned() } else { paths.join(" ") };
     if paths.is_empty() {
         paths.push(EVERYTHING.to_owned());
     }
@@ -61,7 +61,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             Format::Name => println!("{job_id}"),
             Format::Table => eprintln!("Removed {what} of {subject} {job_id}."),
         }
-        warnings.iter().for_each(|warning| eprintln!("Warning: {}.", visible(warning)));
+        warnings.iter().for_each(|warning| eprintln!("Warning: {warning}."));
         Ok(ExitCode::SUCCESS)
     })
 }

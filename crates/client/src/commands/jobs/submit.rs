@@ -189,7 +189,7 @@ impl Submission<'_> {
 
 /// Prints the response. The job is already accepted, so its ID is reported even if stdout fails.
 fn tell(job_id: u64, answer: &str) -> Result<(), Failure> {
-    output::while_read(format!("{answer}\n").as_bytes()).map_err(|error| {
+    output::try_data_line(answer).map_err(|error| {
         Failure::new(IO_ERROR, format!("Job {job_id} was submitted, but its id could not be printed: {error}"))
     })
 }

@@ -37,7 +37,7 @@ pub(super) async fn print(client: &Client, word: JobSelector, sort: Option<&str>
         }
     }
     if global.requested_format == RequestedFormat::Csv {
-        output::data(&String::from_utf8_lossy(&csv(&columns, &rows)?));
+        output::data(&csv(&columns, &rows)?);
     } else {
         let shown = shown_columns(columns, &rows);
         let heads: Vec<String> = shown.iter().map(heading).collect();
@@ -128,7 +128,7 @@ fn cell(column: &Column, row: &TaskRow) -> String {
     text.char_indices().nth(MAX_CELL_CHARS).map_or_else(|| text.clone(), |(end, _)| format!("{}...", &text[..end]))
 }
 
-fn csv(columns: &[Column], rows: &[TaskRow]) -> Result<Vec<u8>, Failure> {
+fn csv(columns: &[Column], rows: &[TaskRow]) -> Result<String, Failure> {
     let heads: Vec<String> = columns.iter().map(|column| column.exported_name().to_owned()).collect();
     let cells = |row| columns.iter().map(|column| column.text(row).unwrap_or_default()).collect();
     spreadsheet::lines(std::iter::once(heads).chain(rows.iter().map(cells)))
@@ -159,7 +159,7 @@ mod tests {
             7_0,0,SUCCEEDED,61000,-0.5,reward=-0.5
             7_1,1,FAILED,61000,,'=cmd()
         "#]]
-        .assert_eq(&String::from_utf8_lossy(&csv(&columns, &rows).unwrap()));
+        .assert_eq(&csv(&columns, &rows).unwrap());
         let cells = rows.iter().map(|row| columns.iter().map(|column| cell(column, row)).collect());
         let table: Vec<Vec<String>> = std::iter::once(columns.iter().map(heading).collect()).chain(cells).collect();
         expect![[r#"

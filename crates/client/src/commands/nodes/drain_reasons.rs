@@ -4,7 +4,6 @@ use job_runtime::slurm_env::hostlist;
 use proto::v1;
 use vocabulary::NodeState;
 
-use crate::output::visible;
 use crate::selectors::reasons;
 
 /// The reason of a drain without `--reason`.
@@ -20,7 +19,7 @@ pub(super) fn stated(node: &v1::Node) -> &str {
 pub(super) fn former(before: &v1::Node) -> Option<String> {
     let is_lost = before.state == NodeState::Out && !before.reason.starts_with(DEFAULT_REASON);
     let reason = Some(stated(before)).filter(|reason| !reason.is_empty()).unwrap_or(&before.reason);
-    is_lost.then(|| format!("It was out of service for \"{}\".", visible(reason)))
+    is_lost.then(|| format!("It was out of service for \"{reason}\"."))
 }
 
 /// Removes the nodes that are out for a reason which the whole range does not share, and returns a sentence for each reason.
@@ -33,7 +32,7 @@ pub(super) fn leave_out(names: &mut Vec<String>, known: &[v1::Node]) -> Vec<Stri
         let list = hostlist(group);
         sentences.push(format!(
             "Left out of service for \"{}\": {list}. To end that, run ares node resume '{list}'",
-            visible(&reason)
+            reason
         ));
     }
     sentences

@@ -47,7 +47,7 @@ fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
     })?;
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "gpu": name })),
-        Format::Name => println!("{name}"),
+        Format::Name => output::data_line(&name),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)
@@ -75,7 +75,7 @@ async fn change_service(
         (false, health) => eprintln!("GPU {name} is still out of service: {health}: {}", state.reason),
     }
     if gpu.health != GpuHealth::Ok && gpu.reason != state.reason {
-        let reason = output::visible(gpu.reason.split("; ares gpu").next().unwrap_or_default());
+        let reason = gpu.reason.split("; ares gpu").next().unwrap_or_default();
         eprintln!("It was {} for \"{reason}\".", gpu.health);
     }
     Ok(name)

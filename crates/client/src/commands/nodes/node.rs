@@ -330,7 +330,7 @@ fn sickness(node: &v1::Node) -> Vec<String> {
 struct NodeChange {
     node: String,
     what: String,
-    also: Option<String>,
+    also: Vec<String>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -392,7 +392,7 @@ fn change(verb: Verb, global: &Global) -> Outcome {
         match global.output {
             Format::Json if is_list => changed.push(json),
             Format::Json | Format::Jsonl => output::json(&json),
-            Format::Name => println!("{node}"),
+            Format::Name => output::data_line(&node),
             Format::Table => {}
         }
     }
@@ -417,11 +417,15 @@ async fn drain(
     let stated = drain_reasons::stated(&before);
     let keeps_reason = !stated.is_empty() && stated != reason && (is_list || reason == DEFAULT_REASON);
     let about_reason = match keeps_reason {
-        true => Some(format!("It keeps its reason \"{}\".", output::visible(stated))),
+        true => Some(format!("It keeps its reason \"{stated}\".")),
         false => drain_reasons::former(&before).filter(|_| stated != reason),
     };
     if keeps_reason && is_list && evict_in_ms.is_none() {
-        return Ok(NodeChange { node, what: "is already out of service".to_owned(), also: about_reason });
+        return Ok(NodeChange {
+            node,
+            what: "is already out of service".to_owned(),
+            also: about_reason.into_iter().collect(),
+        });
     }
     let dropped = before.evict_in_ms.filter(|_| evict_in_ms.is_none());
     let admin = v1::SetNodeAdminRequest {
@@ -445,7 +449,7 @@ async fn drain(
     let next = format!(
         "ares nodes {node} shows the jobs and files that are left. ares node resume {node} returns it to service."
     );
-    Ok(NodeChange { node, what, also: lines(about_reason.into_iter().chain([next])) })
+    Ok(NodeChange { node, what, also: about_reason.into_iter().chain([next]).collect() })
 }
 
 async fn resume(client: &Client, node: String, release_gpus: bool) -> Result<NodeChange, Failure> {
@@ -459,11 +463,7 @@ async fn resume(client: &Client, node: String, release_gpus: bool) -> Result<Nod
     let remaining = sickness(after.as_ref().unwrap_or(&before));
     let released = sickness(&before).into_iter().filter(|fault| release_gpus && !remaining.contains(fault));
     let cleared = drain_reasons::former(&before).into_iter().chain(released.map(|fault| format!("It had {fault}.")));
-    Ok(NodeChange { node, what, also: lines(cleared.chain(obstacle)) })
-}
-
-fn lines(sentences: impl Iterator<Item = String>) -> Option<String> {
-    Some(sentences.collect::<Vec<_>>().join("\n")).filter(|text| !text.is_empty())
+    Ok(NodeChange { node, what, also: cleared.chain(obstacle).collect() })
 }
 
 async fn remove(client: &Client, node: String, revoke_access: bool) -> Result<NodeChange, Failure> {
@@ -495,7 +495,7 @@ async fn remove(client: &Client, node: String, revoke_access: bool) -> Result<No
         )
     }));
     let what = if revoke_access { "is barred from the cluster" } else { "is no longer listed" }.to_owned();
-    Ok(NodeChange { node, what, also: (!also.is_empty()).then(|| also.join("\n")) })
+    Ok(NodeChange { node, what, also })
 }
 
 /// `None` if the request fails.
@@ -527,7 +527,7 @@ async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Resu
     let request = v1::ConfirmDeadRequest { request_id, node: node.clone(), token };
     detailed(client.confirm_dead(request)).await.map_err(|error| not_stuck(error, &node))?;
     let what = "is confirmed dead: its attempts are marked lost, and its jobs may start elsewhere";
-    Ok(NodeChange { node, what: what.to_owned(), also: None })
+    Ok(NodeChange { node, what: what.to_owned(), also: Vec::new() })
 }
 
 async fn test_fencing(mut client: Client, node: String) -> Result<NodeChange, Failure> {

@@ -50,7 +50,7 @@ fn set(name: String, count: u32, global: &Global) -> Outcome {
     }
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "license": name })),
-        Format::Name => println!("{name}"),
+        Format::Name => output::data_line(&name),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)

@@ -163,7 +163,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             );
             match global.output {
                 Format::Json | Format::Jsonl => output::json(&json!({ "name": reservation })),
-                Format::Name => println!("{reservation}"),
+                Format::Name => output::data_line(&reservation),
                 Format::Table => {}
             }
             Ok(ExitCode::SUCCESS)
@@ -274,7 +274,7 @@ fn report(made: v1::Reservation, global: &Global) -> Outcome {
         time(made.start_unix_ms),
         time(made.end_unix_ms)
     );
-    eprintln!("It is for {}.", output::visible(&admitted(&made)));
+    eprintln!("It is for {}.", admitted(&made));
     if !made.begun {
         eprintln!(
             "Other jobs now start on these nodes only if they have a time limit that ends before the reservation."
@@ -290,7 +290,7 @@ fn report(made: v1::Reservation, global: &Global) -> Outcome {
     }
     match global.output {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Reservation::new(&made))),
-        Format::Name => println!("{name}"),
+        Format::Name => output::data_line(&name),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)
@@ -333,7 +333,7 @@ fn show(name: &str, global: &Global) -> Outcome {
     let window = find(name, global)?;
     match global.output {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Reservation::new(&window))),
-        Format::Name => println!("{name}"),
+        Format::Name => output::data_line(&name),
         Format::Table => {
             let lines = [
                 ("Reservation", window.name.clone()),

@@ -13,7 +13,7 @@ use crate::output::{self, Format, Row};
 use crate::selectors::ServiceName;
 
 pub(crate) fn summary(service: &view::Service) -> String {
-    output::visible(&format!("Service {} is {}: {}.", service.name, service.state, service.reason))
+    format!("Service {} is {}: {}.", service.name, service.state, service.reason)
 }
 
 /// The instance that failed last, unless the service has recovered.
@@ -70,7 +70,7 @@ pub(super) async fn show(client: &Client, name: &ServiceName, format: Format) ->
     let service = view::Service::new(&message);
     match format {
         Format::Json | Format::Jsonl => output::json(&view::to_json(service)),
-        Format::Name => println!("{name}"),
+        Format::Name => output::data_line(&name),
         Format::Table => {
             println!("{}", summary(&service));
             if let Some(job_id) = service.waiting_job
@@ -108,6 +108,7 @@ fn print_details(message: v1::Service, service: &view::Service) {
     if !message.instances.is_empty() {
         let cells = |it: v1::ServiceInstance| vec![it.job_id.to_string(), it.generation.to_string(), it.state, it.node];
         let table = output::lines(&["JOB", "GENERATION", "STATE", "NODE"], message.instances.into_iter().map(cells));
-        println!("\n{}", table.join("\n"));
+        println!();
+        table.iter().for_each(|line| println!("{line}"));
     }
 }

@@ -74,15 +74,15 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Diff(args) => return apply(&args, true, &global),
         Verb::Apply(args) => return apply(&args, false, &global),
         Verb::Import(args) => return import::run(&args, global.output),
-        Verb::Schema => println!("{:#}", schema::schema()),
+        Verb::Schema => output::data_line(format!("{:#}", schema::schema())),
         Verb::Export => {
             let client = client(&global)?;
             let site = runtime()?.block_on(client.get_site(v1::GetSiteRequest { read: read_mode(false) }))?;
             let objects = export::objects(site);
             match global.output {
-                Format::Table => print!("{}", export::to_toml(&objects)),
+                Format::Table => output::data(&export::to_toml(&objects)),
                 Format::Json | Format::Jsonl => output::json(&export::to_json(&objects)),
-                Format::Name => objects.iter().for_each(|object| println!("{}", object.path())),
+                Format::Name => objects.iter().for_each(|object| output::data_line(object.path())),
             }
         }
     }

@@ -102,7 +102,7 @@ pub(super) async fn expand(client: &Client, nodes: &Nodes, wanted: &Wanted) -> R
 }
 
 fn skipped_cache(piece: &v1::FilePiece) -> Option<String> {
-    let path = output::visible(&String::from_utf8_lossy(&piece.skipped_cache));
+    let path = String::from_utf8_lossy(&piece.skipped_cache);
     (!path.is_empty()).then(|| format!("Skipped the cache {path}; name it to fetch it."))
 }
 
@@ -114,7 +114,7 @@ fn link(piece: &v1::FilePiece) -> Option<String> {
 /// The remark on links that are not copied.
 fn without(links: &[String]) -> Option<String> {
     const MAX_SHOWN: usize = 10;
-    let names = links.iter().take(MAX_SHOWN).map(|link| output::visible(link)).collect::<Vec<_>>().join(", ");
+    let names = links.iter().take(MAX_SHOWN).map(String::as_str).collect::<Vec<_>>().join(", ");
     let more = links.len().saturating_sub(MAX_SHOWN);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     (!links.is_empty())
@@ -217,7 +217,7 @@ impl PartialFile {
 
     fn so_far(&self) -> String {
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-        bar(mib(self.bytes), mib(self.left.size), &format!("MiB of {}", output::visible(&self.path.to_string_lossy())))
+        bar(mib(self.bytes), mib(self.left.size), &format!("MiB of {}", self.path.to_string_lossy()))
     }
 
     fn finish(self, force: bool) -> Result<PathBuf, Failure> {

@@ -435,7 +435,7 @@ fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
 fn goes_on(reply: &v1::SubmitJobReply, is_array: bool, is_requested: bool) -> Option<String> {
     let (index, path) = reply.checkpoints.iter().min()?;
     // The path is `.` if the job persists its whole directory.
-    let path = if path == "." { "its whole directory".to_owned() } else { output::visible(path) };
+    let path = if path == "." { "its whole directory" } else { path };
     let what = match reply.checkpoints.len() {
         _ if !is_array => format!("It resumes from its checkpoint ({path})"),
         1 => format!("Task {index} resumes from its checkpoint ({path})"),

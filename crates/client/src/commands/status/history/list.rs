@@ -168,13 +168,13 @@ impl ListPrinter {
         }
         let lines = |line: &dyn Fn(&Record) -> String| records.iter().map(line).collect::<Vec<_>>();
         match self.requested_format {
-            RequestedFormat::Csv => output::raw(&spreadsheet(&records, is_first)?),
+            RequestedFormat::Csv => output::data(&spreadsheet(&records, is_first)?),
             RequestedFormat::Json => {
                 let documents = lines(&|record| record.json().to_string()).join(",\n");
-                print!("{}\n{documents}", if is_first { "[" } else { "," });
+                output::data(&format!("{}\n{documents}", if is_first { "[" } else { "," }));
             }
-            RequestedFormat::Jsonl => println!("{}", lines(&|record| record.json().to_string()).join("\n")),
-            RequestedFormat::Name => println!("{}", lines(&|record| record.id.to_string()).join("\n")),
+            RequestedFormat::Jsonl => output::data_line(lines(&|record| record.json().to_string()).join("\n")),
+            RequestedFormat::Name => output::data_line(lines(&|record| record.id.to_string()).join("\n")),
             RequestedFormat::Table | RequestedFormat::Html => {
                 self.rows.extend(jobs.iter().zip(&records).map(|(job, record)| cells(job, record)));
             }
@@ -187,7 +187,7 @@ impl ListPrinter {
         match self.by {
             Some(by) => print_sums(self.requested_format, by, self.sums)?,
             None if self.requested_format == RequestedFormat::Json => {
-                println!("{}", if self.all.jobs == 0 { "[]" } else { "\n]" })
+                output::data_line(if self.all.jobs == 0 { "[]" } else { "\n]" })
             }
             None if self.requested_format == RequestedFormat::Table => output::table(&HEADS, self.rows.into_iter()),
             None => {}
@@ -213,8 +213,8 @@ fn print_sums(requested_format: RequestedFormat, by: GroupBy, sums: BTreeMap<Str
     let Some(format) = requested_format.format() else {
         let heads = (by.key(), "jobs", "gpu_ms", "files_bytes", "mean_wait_ms");
         let lines = sums.iter().map(|(name, sum)| (name, sum.jobs, sum.gpu_ms, sum.files_bytes, sum.mean_wait_ms()));
-        output::raw(&spreadsheet(&[heads], false)?);
-        output::raw(&spreadsheet(&lines.collect::<Vec<_>>(), false)?);
+        output::data(&spreadsheet(&[heads], false)?);
+        output::data(&spreadsheet(&lines.collect::<Vec<_>>(), false)?);
         return Ok(());
     };
     let row = |(name, sum): (String, Sum)| Row {
@@ -239,7 +239,7 @@ fn print_sums(requested_format: RequestedFormat, by: GroupBy, sums: BTreeMap<Str
     Ok(())
 }
 
-fn spreadsheet(lines: &[impl Serialize], with_heads: bool) -> Result<Vec<u8>, Failure> {
+fn spreadsheet(lines: &[impl Serialize], with_heads: bool) -> Result<String, Failure> {
     let failed = |error: String| Failure::new(FAILURE, error);
     let mut table = csv::WriterBuilder::new().has_headers(with_heads).from_writer(Vec::new());
     lines.iter().try_for_each(|line| table.serialize(line)).map_err(|error| failed(error.to_string()))?;
@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn history_csv_has_one_header_and_escapes_commas_and_formulas() {
         let records = [Record::from_job(&job(3, "a,b")), Record::from_job(&job(4, "=c"))];
-        let text = |with_heads| String::from_utf8(spreadsheet(&records, with_heads).expect("written")).expect("text");
+        let text = |with_heads| spreadsheet(&records, with_heads).expect("written");
         let with_heads = text(true);
         let mut lines = with_heads.lines();
         assert!(lines.next().is_some_and(|head| head.starts_with("id,array_job,array_index,name,user,tenant,state,")));

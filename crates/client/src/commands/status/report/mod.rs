@@ -116,7 +116,7 @@ struct RenderedReport {
 impl RenderedReport {
     fn print(self, global: &Global) -> Result<(), Failure> {
         match global.requested_format {
-            RequestedFormat::Csv => output::raw(&spreadsheet::lines(self.sheet)?),
+            RequestedFormat::Csv => output::data(&spreadsheet::lines(self.sheet)?),
             RequestedFormat::Json => output::json(&self.document),
             RequestedFormat::Table if self.rows.is_empty() => {}
             _ => output::rows(global.output, &self.heads.iter().map(String::as_str).collect::<Vec<_>>(), self.rows),
