@@ -128,7 +128,6 @@ fn gpu_sharing(name: &str) -> Result<GpuSharing, Status> {
 
 #[cfg(test)]
 mod tests {
-    use api_model::request::NeedsLevel;
     use proto::Message;
     use statemachine::storage::codec::EncodedCmd;
     use statemachine::{Cmd, Command};
@@ -142,17 +141,20 @@ mod tests {
         fields.filter_map(|bytes| M::decode(&bytes[..]).ok()).filter(|message| *message != M::default())
     }
 
-    fn assert_same_level(request: &(impl NeedsLevel + std::fmt::Debug), body: Command) {
+    /// These requests have no `NeedsLevel`, so a leader of the previous release must know all their fields.
+    fn assert_stored_by_previous_release(request: &impl std::fmt::Debug, body: Command) {
         let (_, stored) = EncodedCmd::new(&Cmd { request: None, actor: String::new(), body }).needs();
-        let checked = request.level_requirements().iter().map(|field| field.level).max().unwrap_or(1);
-        assert_eq!(checked, u32::from(stored), "{request:?}");
+        assert!(stored <= vocabulary::release::FLOOR, "clients must gate {request:?}");
     }
 
     #[test]
-    fn clients_require_the_level_at_which_each_setting_is_stored() {
+    fn no_setting_needs_a_gate_in_the_clients() {
         let mut count = 0;
         for request in with_one_field::<v1::SetTenantRequest>() {
-            assert_same_level(&request, Command::SetTenant(Box::new(set_tenant(request.clone()).unwrap())));
+            assert_stored_by_previous_release(
+                &request,
+                Command::SetTenant(Box::new(set_tenant(request.clone()).unwrap())),
+            );
             count += 1;
         }
         // The conversion refuses an empty word where it expects one of a few.
@@ -161,7 +163,7 @@ mod tests {
             let gpu_sharing = request.gpu_sharing.as_ref().map(|_| "off".to_owned());
             let request = v1::SetPolicyRequest { order, gpu_sharing, ..request };
             let set = set_policy(request.clone()).unwrap();
-            assert_same_level(&request, Command::SetPolicy(Box::new(set)));
+            assert_stored_by_previous_release(&request, Command::SetPolicy(Box::new(set)));
             count += 1;
         }
         assert!(count >= 44, "only {count} fields were tried");
