@@ -21,7 +21,6 @@ use super::source::{Source, in_time};
 use super::steps::{current, permit, running};
 use crate::connect::follow::{Follower, seen_until_ended};
 use crate::exit::{CONFLICT, FAILURE, Failure, NOT_ALLOWED};
-use crate::output;
 
 /// Further connections wait in the listen queue.
 const MAX_CONNECTIONS: usize = 256;

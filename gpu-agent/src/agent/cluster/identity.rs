@@ -427,7 +427,7 @@ mod tests {
             text.iter().for_each(|text| fs::write(&path, text).unwrap());
             let again = Identity::open(dir.path()).unwrap();
             assert!(again.machine == id && !again.fresh, "{text:?}");
-            assert_eq!(fs::read_to_string(&path).unwrap(), hex::encode(&id));
+            assert_eq!(fs::read_to_string(&path).unwrap(), hex::encode(id));
         }
     }
 

@@ -16,7 +16,6 @@ use super::paths::{Transfer, Wanted};
 use crate::agents::files::{open, refused};
 use crate::agents::source::Source;
 use crate::exit::{CONFLICT, FAILURE, Failure, NOT_FOUND, UNAVAILABLE};
-use crate::output;
 use crate::output::progress::bar;
 
 /// The bits of a mode that copies keep: never setuid, setgid or sticky, whatever the agent sends.
