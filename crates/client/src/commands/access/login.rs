@@ -72,7 +72,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Format::Json | Format::Jsonl => {
             output::json(&json!({ "user": user, "ends": ends, "servers": servers, "file": path, "ca_file": ca }))
         }
-        Format::Name => output::data_line(&user),
+        Format::Name => output::data_line(user),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)

@@ -73,7 +73,7 @@ pub(super) fn remove(global: &Global, name: &str) -> Outcome {
                     "left_tenants": tenants,
                 }));
             }
-            Format::Name => output::data_line(&name),
+            Format::Name => output::data_line(name),
             Format::Table => {}
         }
         Ok(code)

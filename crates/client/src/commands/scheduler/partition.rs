@@ -130,7 +130,7 @@ fn report_change(name: &str, what: &str, global: &Global) -> Outcome {
     eprintln!("Partition {name} {what}.");
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "partition": name })),
-        Format::Name => output::data_line(&name),
+        Format::Name => output::data_line(name),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)

@@ -290,7 +290,7 @@ fn report(made: v1::Reservation, global: &Global) -> Outcome {
     }
     match global.output {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Reservation::new(&made))),
-        Format::Name => output::data_line(&name),
+        Format::Name => output::data_line(name),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)
@@ -333,7 +333,7 @@ fn show(name: &str, global: &Global) -> Outcome {
     let window = find(name, global)?;
     match global.output {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Reservation::new(&window))),
-        Format::Name => output::data_line(&name),
+        Format::Name => output::data_line(name),
         Format::Table => {
             let lines = [
                 ("Reservation", window.name.clone()),

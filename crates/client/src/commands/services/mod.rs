@@ -95,7 +95,7 @@ async fn remove(client: &Client, name: &ServiceName, format: Format) -> Result<(
     client.remove_service(request).await?;
     match format {
         Format::Json | Format::Jsonl => output::json(&json!({ "name": name.0 })),
-        Format::Name => output::data_line(&name),
+        Format::Name => output::data_line(name),
         Format::Table => eprintln!("Service {name} is removed."),
     }
     Ok(())
