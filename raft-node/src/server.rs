@@ -69,7 +69,7 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let last = last_addresses(&options.dir)?
         .or_else(|| addresses::interrupted_first_start(&options.dir))
         .or_else(|| noted_addresses(&options.dir));
-    key_rotation::finish_interrupted(&options.dir).map_err(|error| ServerError::file(&options.dir, &error))?;
+    key_rotation::finish_interrupted(&options.dir).map_err(|error| ServerError::file(&options.dir, error))?;
     let (api_last, peer_last) = last.as_ref().map(Addresses::both).unzip();
     let advertise = options.advertise.as_ref();
     let api_place = ListenAddress::find(options.listen.as_ref(), advertise, api_last, DEFAULT_LISTEN);

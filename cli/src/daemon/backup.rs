@@ -20,7 +20,7 @@ use statemachine::storage::Snapshot;
 use super::backup_key;
 use super::backup_rotation::Rotation;
 use super::lifecycle::{CA_KEY, Service};
-use super::new_group::{failure, in_dir, next_steps, print, report, warn_without_hold};
+use super::new_group::{failure, failure_in_dir, next_steps, print, report, warn_without_hold};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -220,7 +220,7 @@ fn inspect(path: &Path, global: &Global) -> Outcome {
 
 fn restore(wanted: &Restore, global: &Global) -> Outcome {
     let key = if wanted.opens { None } else { backup_key::load(wanted.backup)? };
-    let restored = backup::restore(wanted).map_err(|error| in_dir(failure(error), wanted.dir))?;
+    let restored = backup::restore(wanted).map_err(|error| failure_in_dir(error, wanted.dir))?;
     if let Some(key) = key.filter(|_| backup::awaits_key(wanted.dir)) {
         backup_key::add(wanted.dir, &key)?;
     }

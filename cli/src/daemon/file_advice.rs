@@ -2,12 +2,14 @@
 //! open, sudo drops variables, or the parent directory is root's. Other causes are immutable attributes, file size
 //! limits and unmounted disks.
 
+use std::error::Error;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::io::Errno;
 use rustix::process::geteuid;
 
 /// The deepest path is `DIR/attempts/TOKEN/...`.
@@ -17,20 +19,35 @@ const MAX_DEPTH: usize = 6;
 pub const TOO_LARGE: &str = "raise the file size limit: run ulimit -f unlimited before starting it, or set LimitFSIZE=infinity in the \
      [Service] section of its unit";
 
-pub fn is_too_large(error: &str) -> bool {
-    error.contains("File too large")
+/// The error of the operating system behind `error`, if there is one.
+fn io_source<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a io::Error> {
+    std::iter::successors(Some(error), |error| (*error).source()).find_map(|error| error.downcast_ref())
 }
 
-/// The advice if `error` names a limit or an attribute of files, or a link to nothing; or if it says that permission was
+pub fn is_too_large(error: &(dyn Error + 'static)) -> bool {
+    io_source(error).is_some_and(|source| source.kind() == ErrorKind::FileTooLarge)
+}
+
+/// Whether ownership or mode bits forbid the access.
+pub fn is_denied(error: &(dyn Error + 'static)) -> bool {
+    io_source(error).is_some_and(|source| source.kind() == ErrorKind::PermissionDenied) && !is_forbidden_to_all(error)
+}
+
+/// EPERM has the same kind as EACCES, but suggests an attribute that binds even root.
+fn is_forbidden_to_all(error: &(dyn Error + 'static)) -> bool {
+    io_source(error).and_then(Errno::from_io_error) == Some(Errno::PERM)
+}
+
+/// The advice if `error` is due to a limit or an attribute of files, or names a link to nothing; or if permission was
 /// denied, and `dir` is missing, or it or a file in it belongs to another user.
-pub fn advice(dir: &Path, error: &str) -> Option<String> {
+pub fn advice(dir: &Path, error: &(dyn Error + 'static)) -> Option<String> {
     if is_too_large(error) {
         return Some(TOO_LARGE.to_owned());
     }
-    if error.contains("Operation not permitted") {
+    if is_forbidden_to_all(error) {
         return unlock(dir);
     }
-    advice_to(geteuid().as_raw(), dir, error).or_else(|| loose_link(dir, error))
+    advice_to(geteuid().as_raw(), dir, error).or_else(|| loose_link(dir, &error.to_string()))
 }
 
 /// Advice for a dangling symlink above or in `dir`, if the error names it.
@@ -70,8 +87,8 @@ fn is_locked(path: &Path) -> bool {
     found.is_ok_and(|found| found.stx_attributes.intersects(attributes))
 }
 
-fn advice_to(own: u32, dir: &Path, error: &str) -> Option<String> {
-    if own == 0 || !error.contains("ermission denied") {
+fn advice_to(own: u32, dir: &Path, error: &(dyn Error + 'static)) -> Option<String> {
+    if own == 0 || !is_denied(error) {
         return None;
     }
     if matches!(fs::symlink_metadata(dir), Err(error) if error.kind() == ErrorKind::NotFound) {
@@ -119,8 +136,10 @@ mod tests {
     #[test]
     fn errors_caused_by_a_size_limit_or_file_attribute_suggest_a_fix() {
         let dir = tempfile::tempdir().expect("a directory");
-        assert!(advice(dir.path(), "image: File too large (os error 27)").expect("advice").contains("LimitFSIZE"));
-        let (log, refused) = (dir.path().join("1.log"), "1.log: cannot open: Operation not permitted (os error 1)");
+        assert!(advice(dir.path(), &io::Error::from(Errno::FBIG)).expect("advice").contains("LimitFSIZE"));
+        let log = dir.path().join("1.log");
+        let refused = &io::Error::from(Errno::PERM);
+        assert_eq!(advice(dir.path(), &io::Error::other("File too large: Permission denied")), None);
         fs::write(&log, "").expect("written");
         assert_eq!(advice(dir.path(), refused), None);
         let chattr = |change: &str| Command::new("chattr").arg(change).arg(&log).stderr(Stdio::null()).status();
@@ -142,12 +161,15 @@ mod tests {
         for name in ["log", "other"] {
             std::os::unix::fs::symlink(&disk, dir.join(name)).expect("linked");
         }
-        let refused = format!("{}/log: cannot create: File exists (os error 17)", dir.display());
+        let refused = io::Error::other(format!("{}/log: cannot create: File exists (os error 17)", dir.display()));
         let hint = advice(&dir, &refused).unwrap_or_default();
         assert!(hint.starts_with(&format!("{}/log is a link to {}, which", dir.display(), disk.display())), "{hint}");
         let linked = root.path().join("linked");
         std::os::unix::fs::symlink(&disk, &linked).expect("linked");
-        assert!(advice(&linked, "linked: File exists").is_some_and(|hint| hint.contains("linked is a link to")));
+        assert!(
+            advice(&linked, &io::Error::other("linked: File exists"))
+                .is_some_and(|hint| hint.contains("linked is a link to"))
+        );
         fs::create_dir(&disk).expect("mounted");
         assert_eq!(advice(&dir, &refused), None);
     }
@@ -159,7 +181,7 @@ mod tests {
         fs::create_dir(&inner).expect("made");
         fs::write(inner.join("1.log"), "").expect("written");
         let own = geteuid().as_raw();
-        let refused = "log: Permission denied (os error 13)";
+        let refused = &io::Error::from(Errno::ACCESS);
         let hint = |dir: &Path| advice_to(own + 1, dir, refused).unwrap_or_default();
         assert!(hint(&dir.path().join("missing")).contains(&format!("sudo install -d -m 700 -o {}", own + 1)));
         let empty = tempfile::tempdir().expect("a directory");

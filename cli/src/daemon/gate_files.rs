@@ -1,6 +1,6 @@
 //! A login node's credentials, written by `ares join` and used by `ares gate`.
 
-use std::fmt::Display;
+use std::error::Error;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -30,9 +30,9 @@ pub fn file(dir: &Path) -> PathBuf {
 }
 
 /// Why a file of the gate can't be used, with advice.
-pub fn failed(path: &Path, error: &dyn Display) -> Failure {
+pub fn failed(path: &Path, error: &(dyn Error + 'static)) -> Failure {
     let what = format!("{}: {error}", path.display());
-    Failure::new(FAILURE, &what).advise(file_advice::advice(path.parent().unwrap_or(path), &what).unwrap_or_default())
+    Failure::new(FAILURE, &what).advise(file_advice::advice(path.parent().unwrap_or(path), error).unwrap_or_default())
 }
 
 impl Kept {
@@ -57,7 +57,7 @@ impl Kept {
 
     /// The cluster's CA, and the machine's key.
     pub fn key(&self, dir: &Path) -> Result<(Ca, Key), Failure> {
-        self.parsed().map_err(|error| failed(&file(dir), &error))
+        self.parsed().map_err(|error| failed(&file(dir), &io::Error::other(error)))
     }
 
     fn parsed(&self) -> Result<(Ca, Key), String> {

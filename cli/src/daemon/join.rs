@@ -188,7 +188,7 @@ fn key(dir: &Path) -> Result<Key, Failure> {
     };
     kept.map_or_else(keep_new, Ok).map_err(|error| {
         let what = format!("{}: {error}", path.display());
-        Failure::new(FAILURE, &what).advise(file_advice::advice(dir, &what).unwrap_or_default())
+        Failure::new(FAILURE, &what).advise(file_advice::advice(dir, &error).unwrap_or_default())
     })
 }
 

@@ -116,17 +116,19 @@ fn agents(addr: &str, keeps_token: bool) -> String {
 /// Advice for files that this user may not read, or a directory that it may not write to.
 pub const DENIED: &str = "another user owns it: run the command as that user, with sudo -u USER";
 
-pub fn is_denied(message: &str) -> bool {
-    message.contains("ermission denied")
+/// What to type if the error is about this replica's directory, and the files there can't be used.
+pub fn advice_for_dir(error: &(dyn std::error::Error + 'static), dir: &Path) -> Option<String> {
+    let message = error.to_string();
+    let name = dir.to_string_lossy();
+    let names_dir = message.starts_with(&*name) || message.contains(&format!(" {name}/"));
+    if names_dir { file_advice::advice(dir, error) } else { None }
 }
 
-/// The same failure, with what to type if it is about this replica's directory, and the files there can't be used.
-pub fn in_dir(failure: Failure, dir: &Path) -> Failure {
-    let name = dir.to_string_lossy();
-    let is_its = failure.message.starts_with(&*name) || failure.message.contains(&format!(" {name}/"));
-    match file_advice::advice(dir, &failure.message).filter(|_| is_its) {
-        Some(advice) => failure.advise(advice),
-        None => failure,
+/// The failure of a restore into this directory.
+pub fn failure_in_dir(error: BackupError, dir: &Path) -> Failure {
+    match advice_for_dir(&error, dir) {
+        Some(advice) => failure(error).advise(advice),
+        None => failure(error),
     }
 }
 
@@ -139,8 +141,8 @@ pub fn failure(error: BackupError) -> Failure {
         _ => FAILURE,
     };
     let advice = match &error {
-        _ if is_denied(&message) => DENIED,
-        _ if file_advice::is_too_large(&message) => file_advice::TOO_LARGE,
+        _ if file_advice::is_denied(&error) => DENIED,
+        _ if file_advice::is_too_large(&error) => file_advice::TOO_LARGE,
         BackupError::Storage(error) if error.is_system_error() => "",
         BackupError::Storage(_) | BackupError::Invalid(_) => "use another backup; this one was not modified",
         BackupError::Broken(_) => "try again, perhaps from another replica; no file was written",
@@ -156,12 +158,11 @@ mod tests {
     #[test]
     fn files_of_another_user_get_ownership_advice() {
         let source = std::io::ErrorKind::PermissionDenied.into();
-        let failure = failure(BackupError::Io { doing: "read", path: "/copy".into(), source });
+        let failure = failure_in_dir(BackupError::Io { doing: "read", path: "/copy".into(), source }, Path::new("/d"));
         assert_eq!(
             (failure.message.as_str(), failure.advice.as_str()),
             ("/copy: cannot read: permission denied", DENIED)
         );
-        assert_eq!(in_dir(failure, Path::new("/d")).advice, DENIED, "it is not about the new directory");
     }
 
     #[test]

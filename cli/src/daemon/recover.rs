@@ -48,8 +48,14 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     let new = args.dir.unwrap_or_else(|| beside(&old));
     let survived = runtime()?.block_on(quorum_loss::recover(&old, &new, args.open, args.hold));
     let survived = survived.map_err(|error| {
-        let failure = new_group::in_dir(failure(error), &new);
-        if failure.advice.is_empty() { new_group::in_dir(failure, &old) } else { failure }
+        let for_new = new_group::advice_for_dir(&error, &new);
+        let for_old = new_group::advice_for_dir(&error, &old);
+        let failure = failure(error);
+        match for_new {
+            Some(advice) => failure.advise(advice),
+            None if failure.advice.is_empty() => failure.advise(for_old.unwrap_or_default()),
+            None => failure,
+        }
     })?;
     let RecoveryReport { restored, peer, last_index, last_wall_ms, unsure, lost_log, others } = survived;
     let at = output::time(last_wall_ms);
@@ -92,8 +98,8 @@ fn failure(error: SurvivorError) -> Failure {
     };
     let message = error.to_string();
     let (code, advice) = match &error {
-        _ if new_group::is_denied(&message) => (FAILURE, new_group::DENIED),
-        _ if file_advice::is_too_large(&message) => (FAILURE, file_advice::TOO_LARGE),
+        _ if file_advice::is_denied(&error) => (FAILURE, new_group::DENIED),
+        _ if file_advice::is_too_large(&error) => (FAILURE, file_advice::TOO_LARGE),
         SurvivorError::Alive { .. } => {
             (CONFLICT, "start the other replicas; if most of them are gone for good, stop this one first")
         }

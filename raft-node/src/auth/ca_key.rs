@@ -142,7 +142,7 @@ fn authority(dir: &Path, file: &str) -> Result<Option<Authority>, StartError> {
             authority.map(Some).map_err(|error| failed(error.to_string()))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed(error.to_string())),
+        Err(source) => Err(crate::data_dir::identity::IdentityError::Io { doing: "read", path, source }.into()),
     }
 }
 

@@ -161,7 +161,7 @@ pub(super) fn last_addresses(dir: &Path) -> Result<Option<Addresses>, ServerErro
             Ok(read.ok())
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(ServerError::file(&path, &error)),
+        Err(error) => Err(ServerError::file(&path, error)),
     }
 }
 
@@ -171,7 +171,7 @@ pub(super) fn begin_first_start(dir: &Path, api: &ListenAddress, peer: &ListenAd
     let Some(_lock) = DataDir::lock(dir).ok().filter(|home| home.check_empty().is_ok()) else { return Ok(()) };
     let reached = Peer { api_addr: api.advertised(&api.listen), peer_addr: peer.advertised(&peer.listen) };
     let addresses = Addresses::new(&reached, &api.listen, &peer.listen, Some(api.host.is_some()));
-    let bytes = serde_json::to_vec(&addresses).map_err(|error| ServerError::file(dir, &error))?;
+    let bytes = serde_json::to_vec(&addresses).map_err(|error| ServerError::file(dir, error))?;
     write_private(&dir.join(FIRST_START_FILE), &bytes)
 }
 
@@ -211,12 +211,12 @@ pub(crate) fn note_addresses(dir: &Path, listens: &Peer, reached: &Peer) -> Resu
 }
 
 pub(super) fn write_addresses(dir: &Path, addresses: &Addresses) -> Result<(), ServerError> {
-    let addresses = serde_json::to_vec(addresses).map_err(|error| ServerError::file(dir, &error))?;
+    let addresses = serde_json::to_vec(addresses).map_err(|error| ServerError::file(dir, error))?;
     write_private(&dir.join(ADDRESS_FILE), &addresses)
 }
 
 pub(super) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), ServerError> {
-    identity::write_private(path, bytes).map_err(|error| ServerError::file(path, &error))
+    identity::write_private(path, bytes).map_err(|error| ServerError::file(path, error))
 }
 
 #[cfg(test)]

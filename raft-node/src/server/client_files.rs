@@ -54,8 +54,8 @@ pub(super) fn saved_accounts(dir: &Path) -> Result<Option<AllowedAccounts>, Serv
     if !path.exists() {
         return Ok(None);
     }
-    let text = fs::read_to_string(&path).map_err(|error| ServerError::file(&path, &error))?;
-    text.parse().map(Some).map_err(|error: String| ServerError::file(&path, &error))
+    let text = fs::read_to_string(&path).map_err(|error| ServerError::file(&path, error))?;
+    text.parse().map(Some).map_err(|error: String| ServerError::file(&path, error))
 }
 
 pub(super) fn save_accounts(dir: &Path, accounts: Option<&AllowedAccounts>) -> Result<(), ServerError> {
@@ -66,7 +66,7 @@ pub(super) fn save_service_url(dir: &Path, url: Option<&str>) -> Result<(), Serv
     let path = dir.join(SERVICE_URL_FILE);
     match url {
         Some(url) => write_private(&path, format!("{url}\n").as_bytes()),
-        None if path.exists() => fs::remove_file(&path).map_err(|error| ServerError::file(&path, &error)),
+        None if path.exists() => fs::remove_file(&path).map_err(|error| ServerError::file(&path, error)),
         None => Ok(()),
     }
 }
@@ -113,7 +113,7 @@ fn read_token(dir: &Path, file: &str) -> Result<Option<Secret>, ServerError> {
     match fs::read_to_string(&path) {
         Ok(text) => Ok(Some(text.trim().into())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(ServerError::file(&path, &error)),
+        Err(error) => Err(ServerError::file(&path, error)),
     }
 }
 

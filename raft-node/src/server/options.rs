@@ -64,8 +64,8 @@ pub enum Mode {
 pub enum ServerError {
     #[error(transparent)]
     Start(#[from] StartError),
-    #[error("{}: {what}", path.display())]
-    File { path: PathBuf, what: String },
+    #[error("{}: {source}", path.display())]
+    File { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("listen address {addr}: {what}")]
     Listen { addr: String, what: String },
     #[error("this replica must stop: {0}")]
@@ -107,8 +107,8 @@ impl Options {
 }
 
 impl ServerError {
-    pub(super) fn file(path: &Path, error: &dyn Display) -> Self {
-        Self::File { path: path.to_owned(), what: error.to_string() }
+    pub(super) fn file(path: &Path, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::File { path: path.to_owned(), source: error.into() }
     }
 
     pub(super) fn listen(addr: &str, error: &dyn Display) -> Self {

@@ -14,12 +14,13 @@ pub struct StorageError {
     pub file: PathBuf,
     /// A verb phrase: "read", "sync".
     pub operation: &'static str,
+    #[source]
     pub cause: Cause,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum Cause {
-    #[error(transparent)]
+    #[error("{0}")]
     Io(#[from] io::Error),
     #[error(transparent)]
     Codec(#[from] CodecError),

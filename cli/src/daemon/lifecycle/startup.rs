@@ -27,8 +27,8 @@ pub const INVITED: &str = ".invited";
 /// Why the replica in this directory does not run, with advice.
 pub fn replica_failure(error: ServerError, dir: &Path) -> Failure {
     let lacks_key = matches!(error, ServerError::Start(StartError::Key { .. }));
+    let advice = file_advice::advice(dir, &error);
     let failure = failure(error);
-    let advice = file_advice::advice(dir, &failure.message);
     match advice.or_else(|| lacks_key.then(|| ca_key(dir))) {
         Some(advice) => failure.advise(advice),
         None => failure,
@@ -81,10 +81,11 @@ pub fn agent_code(error: &gpu_agent::Error) -> u8 {
 
 /// The failure of an agent, with advice.
 pub fn agent_failure(error: gpu_agent::Error, dir: &Path) -> Failure {
-    let (code, text) = (agent_code(&error), error.to_string());
+    let code = agent_code(&error);
+    let text = error.to_string();
     match error {
         gpu_agent::Error::Refused(refusal) => Failure { message: text, ..Failure::from(refusal) },
-        _ => Failure::new(code, &text).advise(file_advice::advice(dir, &text).unwrap_or_default()),
+        _ => Failure::new(code, &text).advise(file_advice::advice(dir, &error).unwrap_or_default()),
     }
 }
 

@@ -45,6 +45,14 @@ pub struct OperationGuard {
     number: u64,
 }
 
+pub fn describe_write_error(error: &io::Error) -> String {
+    // EPERM suggests a file attribute that binds even root.
+    if error.raw_os_error() == Some(nix::libc::EPERM) {
+        return format!("{error}; it may be immutable (check with lsattr -R, clear with chattr -R -a -i)");
+    }
+    error.to_string()
+}
+
 impl IoWatchdog {
     /// Starts a thread that looks for hanging operations. The thread ends with the last clone.
     pub fn start() -> io::Result<Self> {
@@ -77,7 +85,7 @@ impl IoWatchdog {
     /// Records how the latest write to the agent's directory went. A full disk is reported elsewhere
     /// ([`super::disk_gc`]).
     pub fn record_write(&self, written: &io::Result<()>) {
-        let refuses = written.as_ref().err().filter(|error| !is_out_of_space(error)).map(ToString::to_string);
+        let refuses = written.as_ref().err().filter(|error| !is_out_of_space(error)).map(describe_write_error);
         let mut state = self.lock();
         match (&refuses, &state.refuses) {
             (Some(error), None) => tracing::error!(

@@ -49,12 +49,7 @@ fn why(
 }
 
 fn refused(error: &str) -> String {
-    // EPERM suggests a file attribute that binds even root.
-    let locked = match error.contains("Operation not permitted") {
-        true => "; it may be immutable (check with lsattr -R, clear with chattr -R -a -i)",
-        false => "",
-    };
-    format!("the agent's directory on this node is not writable: {error}{locked}")
+    format!("the agent's directory on this node is not writable: {error}")
 }
 
 impl Agent {
@@ -262,11 +257,15 @@ impl Agent {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::agent::data_dir::io_watchdog::describe_write_error;
+
+    fn describe(errno: i32) -> String {
+        describe_write_error(&std::io::Error::from_raw_os_error(errno))
+    }
 
     #[test]
     fn a_permission_error_suggests_clearing_immutable_attributes() {
-        assert!(refused("Operation not permitted (os error 1)").contains("chattr -R -a -i"));
-        assert!(refused("Read-only file system (os error 30)").ends_with("(os error 30)"));
+        assert!(describe(nix::libc::EPERM).contains("chattr -R -a -i"));
+        assert!(describe(nix::libc::EROFS).ends_with("(os error 30)"));
     }
 }
