@@ -32,11 +32,11 @@ pub mod storage;
 pub mod tenants;
 pub mod text;
 
-pub use apply::{FLOOR, LEVEL, RELEASED, REMOVED, TooNew};
+pub use apply::{FLOOR, LEVEL, TooNew};
 pub use command::{Cmd, Code, Command, Entry, Outcome, Rejection, Reply};
 pub use event::{Change, Compacted, Event};
 pub use id::*;
-pub use record::spec;
+pub use record::{RELEASED, REMOVED, spec};
 pub use state::State;
 pub use state::violation::Violation;
 pub use text::clip;

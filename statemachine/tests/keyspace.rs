@@ -153,6 +153,7 @@ fn lock_and_node_keys_show_their_current_state() {
         xid: 79,
         reason: "fell off the bus".into(),
         end_lease: false,
+        cause: None,
     };
     world.run(Command::GpuHealth(change));
     let shown = value(&world, "/topology/n1");

@@ -249,7 +249,12 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
         Op::Health { node, slot, health: 0, end_lease: true } => {
             let node = pick(&nodes, *node)?;
             let gpu = state.nodes.get(&node)?.value.gpus.get(usize::from(*slot))?.uuid;
-            Command::GpuAdmin { node, gpu, out: slot.is_multiple_of(2).then(|| "x".repeat(600)) }
+            Command::GpuAdmin {
+                node,
+                gpu,
+                out: slot.is_multiple_of(2).then(|| "x".repeat(600)),
+                cause: state.storable_cause(statemachine::record::GpuCause::Reset),
+            }
         }
         Op::Health { node, slot, health, end_lease } => {
             let node = pick(&nodes, *node)?;
@@ -269,12 +274,16 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 xid: 79,
                 reason: "x".repeat(600),
                 end_lease: *end_lease,
+                cause: state.storable_cause(statemachine::record::GpuCause::Xid),
             })
         }
         Op::Admin { node: node @ 3, .. } => Command::ShutOut(ShutOut::Node(pick(&nodes, *node)?)),
         Op::Admin { node, out } => {
-            let out =
-                out.then(|| NodeOut { reason: "maintenance".into(), evict_in_ms: Some(u64::from(*node) * 9_000) });
+            let out = out.then(|| NodeOut {
+                reason: "maintenance".into(),
+                evict_in_ms: Some(u64::from(*node) * 9_000),
+                cause: state.storable_cause(statemachine::record::OutCause::Operator),
+            });
             Command::NodeAdmin { node: pick(&nodes, *node)?, out }
         }
         Op::Open => Command::OpenSession { owner: "ada".into(), ttl_ms: 5_000 },
@@ -293,6 +302,9 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
         Op::Budget { tenant, gpu_ms } => {
             let (name, budget_gpu_ms) = (tenant_name(*tenant).into(), Some(Some(*gpu_ms)));
             Command::SetTenant(Box::new(SetTenant { name, budget_gpu_ms, ..SetTenant::default() }))
+        }
+        Op::Reachability { node: node @ 1 } if state.meta.level >= 7 && state.meta.rev.0.is_multiple_of(4) => {
+            Command::RecordFencingFailure { node: pick(&nodes, *node)? }
         }
         Op::Reachability { node } if node % 3 == 2 => Command::RecordFencing {
             node: pick(&nodes, *node)?,

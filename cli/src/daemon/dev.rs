@@ -8,7 +8,6 @@ use client::commands::jobs::run::{View, complete, no_array, submit_and_stream};
 use client::connect::user;
 use client::exit::{FAILURE, Failure, Outcome, UNAVAILABLE};
 use client::global::Global;
-use client::messages::pending_reason::plain;
 use client::output;
 use client::output::humanize::counted;
 use client::process::signals::{Signals, tell_of_limits};
@@ -313,7 +312,7 @@ impl Dev {
         let nodes = self.client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
         let shape = spec.shape.clone().unwrap_or_default();
         Err(nodes.first().and_then(|node| too_much(&shape, node)).unwrap_or_else(|| {
-            Failure::usage(format!("this machine can't run the job: {}", plain(&why.reason)))
+            Failure::usage(format!("this machine can't run the job: {}", why.reason))
                 .advise("leave out the option that asks for that")
         }))
     }

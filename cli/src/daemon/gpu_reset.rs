@@ -16,7 +16,7 @@ use client::global::Global;
 use gpu_agent::agent::health::gpu_reset::{Connection, Greeting};
 use gpu_agent::discovery::BackendError;
 use proto::{Client, v1};
-use vocabulary::{GpuHealth, compat};
+use vocabulary::GpuHealth;
 
 use super::gpu_clients::{holders, nvidia_smi, without_persistence};
 
@@ -59,7 +59,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         let is_affected =
             |gpu: &v1::Gpu| args.all || agent.boards.get(&gpu.uuid).is_some_and(|board| boards.contains(board));
         let (kept, drained): (Vec<_>, Vec<_>) =
-            node.gpus.iter().filter(|gpu| is_affected(gpu)).partition(|gpu| has_manual_quarantine(gpu));
+            node.gpus.iter().filter(|gpu| is_affected(gpu)).partition(|gpu| keeps_quarantine(gpu));
         set_quarantine(&client, &node, &drained, REASON).await?;
         let maintenance = async {
             let epoch = await_idle(&client, &node.name, is_affected).await?;
@@ -72,14 +72,15 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         set_quarantine(&client, &node, &drained, "").await?;
         eprintln!("The reset succeeded.");
         for name in kept.iter().map(|gpu| named(&node, gpu)) {
-            eprintln!("GPU {name} keeps its manual quarantine until ares gpu release {name}.");
+            eprintln!("GPU {name} keeps its quarantine until ares gpu release {name}.");
         }
         Ok(ExitCode::SUCCESS)
     })
 }
 
-fn has_manual_quarantine(gpu: &v1::Gpu) -> bool {
-    compat::is_manual_quarantine(&gpu.reason) && !gpu.reason.starts_with(REASON)
+/// A reset must not end an operator's quarantine, nor one whose cause the replica does not tell.
+fn keeps_quarantine(gpu: &v1::Gpu) -> bool {
+    gpu.health == GpuHealth::Quarantined && matches!(gpu.cause(), v1::GpuCause::Operator | v1::GpuCause::Unspecified)
 }
 
 async fn read_node(client: &Client, name: &str) -> Result<v1::Node, Failure> {
@@ -110,7 +111,13 @@ async fn set_quarantine(client: &Client, node: &v1::Node, gpus: &[&v1::Gpu], rea
     for gpu in gpus {
         let (node, gpu_uuid, out_reason) = (node.name.clone(), gpu.uuid.clone(), reason.to_owned());
         client
-            .set_gpu_admin(v1::SetGpuAdminRequest { request_id: proto::request_id(), node, gpu_uuid, out_reason })
+            .set_gpu_admin(v1::SetGpuAdminRequest {
+                request_id: proto::request_id(),
+                node,
+                gpu_uuid,
+                out_reason,
+                for_reset: true,
+            })
             .await?;
     }
     Ok(())

@@ -86,9 +86,9 @@ fn placement_honours_node_lists_exclusions_and_label_constraints() {
     assert_eq!((&shown["exclude"], &shown["nodelist"]), (&serde_json::json!(["v", "w"]), &serde_json::json!([])));
     cluster.ares(&["show", &waits]).ok().shows(&["Constraint", "rack=r7&ssd", "Not on", "v, w"]);
     let why = cluster.json(&["why", &waits]);
-    let wanted = "needs one node among 0 of 2 nodes allowed by --constraint rack=r7&ssd --exclude v,w; \
-         0 of these could run it, and 2 of the excluded nodes";
-    assert_eq!(why["reason"], wanted, "{why}");
+    assert_eq!(why["code"], "CONSTRAINT", "{why}");
+    let wanted = "no node satisfies --constraint rack=r7&ssd --exclude v,w. ";
+    assert!(why["reason"].as_str().is_some_and(|reason| reason.starts_with(wanted)), "{why}");
     assert_eq!(why["changes"][0]["ask"], "no --constraint rack=r7&ssd --exclude v,w", "{why}");
     // A node with the labels comes: it starts there.
     cluster.agent("x", &["--label", "rack=r7", "--label", "ssd=2TB"]);

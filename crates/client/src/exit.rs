@@ -229,8 +229,11 @@ impl From<DetailedError> for Failure {
                     true => through_sudo("ARES_JOIN_TOKEN", advice),
                     false => advice.to_owned(),
                 };
-                let advice = service_advice(&message).unwrap_or(advice);
                 let cause = Cause::from_metadata(&metadata).map(Box::new);
+                let advice = match cause.as_deref() {
+                    Some(Cause::UsedByService { service }) => service_advice(service),
+                    _ => advice,
+                };
                 let now_ms = jiff::Timestamp::now().as_millisecond();
                 let message = cause.as_ref().and_then(|cause| clock_skew(cause, now_ms)).unwrap_or(message);
                 Failure { reason: word, advice, cause, ..Failure::new(exit, message) }
@@ -240,12 +243,11 @@ impl From<DetailedError> for Failure {
 }
 
 /// Waiting does not free what a service uses, and the generation that uses it may be one that no longer runs.
-fn service_advice(refusal: &str) -> Option<String> {
-    let service = vocabulary::compat::blocking_service(refusal)?;
-    Some(format!(
+fn service_advice(service: &str) -> String {
+    format!(
         "the generation that service {service} keeps for rollback counts too: deploy it with another tenant or class, \
          and once more when an instance is ready, or remove the service"
-    ))
+    )
 }
 
 /// Explains a refused request id by this machine's clock: the id holds its time, and is refused if that is wrong.
@@ -351,15 +353,14 @@ mod tests {
 
     #[test]
     fn a_removal_that_a_service_blocks_gets_advice_about_its_rollback_generation() {
-        for (code, message, is_service) in [
-            (reason::NOT_EMPTY, "tenant \"a\" has the service chat", true),
-            (reason::CONFLICT, "priority \"low\" is used by service chat", true),
-            (reason::NOT_EMPTY, "tenant \"a\" has 2 jobs that have not ended and 0 tenants below it", false),
-        ] {
-            let failure = Failure::from(DetailedError::from(proto::error::refusal(code, message)));
-            assert_eq!(failure.code, CONFLICT);
-            assert_eq!(failure.advice.contains("service chat keeps for rollback"), is_service, "{message}");
-        }
+        let refusal = proto::error::refusal(reason::NOT_EMPTY, "tenant \"a\" has the service chat");
+        let without_cause = Failure::from(DetailedError::from(refusal.clone()));
+        assert!(!without_cause.advice.contains("rollback"), "{}", without_cause.advice);
+        let mut error = DetailedError::from(refusal);
+        error.metadata = Cause::UsedByService { service: "chat".into() }.metadata();
+        let failure = Failure::from(error);
+        assert_eq!(failure.code, CONFLICT);
+        assert!(failure.advice.contains("service chat keeps for rollback"), "{}", failure.advice);
     }
 
     #[test]

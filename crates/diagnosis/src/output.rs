@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vocabulary::compat::{is_log_notice, is_stall_notice};
+use vocabulary::log_notice::{is_log_notice, is_stall_notice};
 
 use crate::Exit;
 use crate::errors::{Error, ErrorTracker};

@@ -45,6 +45,8 @@ macro_rules! causes {
 causes! {
     /// A tenant, priority class or reservation has this name.
     "ALREADY_EXISTS" AlreadyExists { kind: String, name: String };
+    /// The tenant or priority class cannot be removed, since a service uses it.
+    "USED_BY_SERVICE" UsedByService { service: String };
     /// Another reservation holds the node.
     "RESERVATION_OVERLAP" ReservationOverlap {
         node: String, other: String, other_start_ms: i64, other_end_ms: i64, start_ms: i64, end_ms: i64

@@ -6,12 +6,12 @@
 pub mod array;
 mod cause;
 pub mod checkpoint;
-pub mod compat;
 pub mod enforcement;
 pub mod grace;
 pub mod hostlist;
 pub mod lease;
 pub mod log_event;
+pub mod log_notice;
 pub mod pending;
 pub mod release;
 pub mod removal;

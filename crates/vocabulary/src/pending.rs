@@ -1,8 +1,5 @@
 //! The codes that explain why a job is pending.
 
-/// Why jobs wait after `restore --hold`. It shares the code HELD with holds that a release ends, so clients compare it.
-pub const RESTORE_UNCONFIRMED: &str = "on hold until an operator confirms the cluster's restore";
-
 /// Every code, what it means, and what the user can do.
 pub const CODES: &[(&str, &str, &str)] = &[
     ("NO_NODES", "no node has joined the cluster", "add a node with ares agent"),
@@ -119,9 +116,12 @@ pub const CODES: &[(&str, &str, &str)] = &[
         "it is lent to a partner cluster, and is not running there now",
         "wait, or recall it with ares requeue. If that cluster is permanently gone, run ares clusters write-off",
     ),
-    ("SOON", "it fits; the scheduler is about to start it or a job ahead of it", "nothing"),
+    (SOON, "it fits; the scheduler is about to start it or a job ahead of it", "nothing"),
     (PULLING, "its nodes are pulling its image, which does not count towards the time limit", "wait"),
 ];
+
+/// The code of a job that is about to start.
+pub const SOON: &str = "SOON";
 
 /// The code of a job that has its nodes, and starts once they have its image.
 pub const PULLING: &str = "PULLING";

@@ -35,7 +35,7 @@ mod tests {
             "Invite Accept CreateToken RevokeToken CreateServiceToken RevokeServiceToken",
             "there is no TLS or authentication",
         ),
-        ("Note Traced Txn", "no job or node depends on them"),
+        ("Note Traced Txn RecordFencingFailure", "no job or node depends on them"),
         ("PinImage", "no job has an image, and no placement depends on its pin"),
         ("ControlJob", "it runs the code of Cancel, Hold and the like, and adds a note that no placement depends on"),
         ("ApplySite", "it runs the code of SetTenant, SetPolicy and the like, in one step"),

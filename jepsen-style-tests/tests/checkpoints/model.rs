@@ -266,7 +266,7 @@ impl Site {
     }
 
     pub fn drain(&mut self, at: usize) {
-        let out = Some(NodeOut { reason: "maintenance".into(), evict_in_ms: None });
+        let out = Some(NodeOut { reason: "maintenance".into(), evict_in_ms: None, cause: None });
         self.run(Command::NodeAdmin { node: node(at), out });
     }
 

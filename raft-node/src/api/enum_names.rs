@@ -94,6 +94,7 @@ mod tests {
                 health: GpuHealth::Ok,
                 reason: String::new(),
                 xid: 0,
+                recorded_cause: None,
             };
             let text = gpu_uuid(&gpu);
             assert!(text.starts_with(prefix) && parse_gpu_uuid(&text) == Some(uuid), "{text}");

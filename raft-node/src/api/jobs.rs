@@ -392,7 +392,7 @@ impl Api {
         let (silent_nodes, mut cache) = (self.silent_nodes(state), Cache::with(&self.tables));
         let present = self.planning_state(state, &silent_nodes);
         let mut reasons = Explainer::new(&present, &mut cache, &silent_nodes).with(outlook.clone());
-        if let Some(job) = view::live(state, reader, id, &mut reasons, &self.tables) {
+        if let Some(job) = view::live_job(state, reader, id, &mut reasons, &self.tables) {
             return Ok(job);
         }
         if let Some(job) = view::unstarted_task(state, reader, id, &mut reasons, &self.tables) {
@@ -400,7 +400,7 @@ impl Api {
         }
         let image = self.image()?;
         if let Some(row) = image.history(state, id)? {
-            return Ok(view::archived(state, reader, &row, &image.body_of(state, &row)?));
+            return Ok(view::archived_job(state, reader, &row, &image.body_of(state, &row)?));
         }
         let was_given = id.0 < state.meta.next_job;
         let array = if was_given { array_around(state, &image, id)? } else { None };

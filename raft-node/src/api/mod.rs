@@ -3,6 +3,7 @@
 
 mod admin;
 pub(crate) mod audit;
+mod causes;
 pub mod enum_names;
 pub mod errors;
 mod etcd;

@@ -118,7 +118,7 @@ impl Api {
         let (silent_nodes, mut cache) = (BTreeSet::new(), Cache::with(&self.tables));
         let mut reasons = Explainer::new(state, &mut cache, &silent_nodes);
         let first = stalled.iter().take(MAX_LISTED_JOBS).filter_map(|lease| {
-            view::live_with(state, Some(reader), (lease.task.job, None), &mut reasons, &self.tables)
+            view::live_job_with_body(state, Some(reader), lease.task.job, None, &mut reasons, &self.tables)
         });
         glance(stalled.len() as u64, (first.collect(), String::new()))
     }

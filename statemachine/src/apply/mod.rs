@@ -27,7 +27,6 @@ pub use jobs::submit::{
 };
 pub use leases::checkpoint::{RELAY_ACTOR, check_checkpoint_path};
 pub use nodes::register::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS, are_valid_labels};
-pub use nodes::remove::REMOVED;
 use planted::{Bug, planted};
 
 use crate::audit::Draft;
@@ -50,7 +49,7 @@ use nodes::{drain, fencing, gpu_drain, gpu_health, partition, reachability, regi
 use restore::reconcile;
 
 pub use crate::encoding::{FLOOR, LEVEL};
-pub use crate::nodes::status::{FENCING_ACTOR, RELEASED};
+pub use crate::nodes::status::FENCING_ACTOR;
 
 /// The entry needs a newer binary. This replica must stop: if it skipped the entry, its state would differ from the
 /// others'.
@@ -90,6 +89,11 @@ impl State {
     /// level, so this is all that other crates need to ask.
     pub fn is_at_latest_level(&self) -> bool {
         self.meta.level >= LEVEL
+    }
+
+    /// The cause as a record or a command may hold it. Earlier levels store only the text beside it.
+    pub fn storable_cause<T>(&self, cause: T) -> Option<T> {
+        if self.meta.level >= 7 { Some(cause) } else { None }
     }
 
     /// [`State::apply_logged`] for an entry that was not read from a log. Tests and simulations apply entries this way,
@@ -261,10 +265,13 @@ impl State {
             Command::RevokeToken { name } => roles_and_tokens::revoke_token(self, ctx, &name),
             Command::ShutOut(what) => revoke_machine::apply(self, ctx, &what),
             Command::Txn(txn) => txn::apply(self, ctx, &txn),
-            Command::GpuAdmin { node, gpu, out } => gpu_drain::apply(self, ctx, node, gpu, out.as_deref()),
+            Command::GpuAdmin { node, gpu, out, cause } => {
+                gpu_drain::apply(self, ctx, node, gpu, out.as_deref(), cause)
+            }
             Command::SetLicense { name, count } => license::set(self, &name, count),
             Command::SetPartition { name, partition } => partition::set(self, &name, partition.as_ref()),
             Command::RecordFencing { node, boot_id, status } => fencing::apply(self, node, boot_id, status),
+            Command::RecordFencingFailure { node } => fencing::record_failure(self, node),
             Command::RecordReachability { unreachable, reachable } => {
                 reachability::apply(self, &unreachable, &reachable)
             }

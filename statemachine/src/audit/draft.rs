@@ -8,7 +8,6 @@ use crate::apply::nodes::rename;
 use crate::auth::rbac::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY};
 use crate::command::{Command, ControlJob, NewOrder, NodeOut, RemoveFiles, ShutOut, UpdateJob};
 use crate::id::JobId;
-use crate::nodes::status::RELEASED;
 use crate::record::{Partition, ServiceSettings};
 use crate::state::State;
 use crate::text::{clip, indexes, span};
@@ -56,10 +55,10 @@ impl Draft {
             Command::RemoveNode { node: id } => (node(*id), "removed".to_owned()),
             Command::ShutOut(ShutOut::Node(id)) => (node(*id), "shut out".to_owned()),
             Command::NodeAdmin { node: id, out } if !is_machine(actor) => (node(*id), service(out.as_ref())),
-            Command::GpuHealth(change) if change.reason == RELEASED => {
+            Command::GpuHealth(change) if change.is_release() => {
                 (node(change.node), format!("GPU {} is sound again", change.slot))
             }
-            Command::GpuAdmin { node: id, gpu, out } => {
+            Command::GpuAdmin { node: id, gpu, out, .. } => {
                 let known = state.nodes.get(id)?;
                 // A GPU that is currently missing has no slot.
                 let slot = known.value.gpus.iter().position(|it| it.uuid == *gpu);
@@ -177,6 +176,7 @@ impl Draft {
             | Command::Traced { .. }
             | Command::RecordReachability { .. }
             | Command::RecordFencing { .. }
+| Command::RecordFencingFailure { .. }
             // The replica that removes another one leaves a note.
             | Command::ShutOut(ShutOut::Replica { .. }) => return None,
         };

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use crate::auth::rbac::abbreviate_names;
 use crate::id::*;
-use crate::nodes::fit::is_unfit;
 use crate::record::{Gpu, GpuHealth, Node, NodeAdmin};
 use crate::state::State;
 
@@ -37,6 +36,7 @@ pub(super) fn compare(state: &State, id: NodeId, old: &Node, new: &Node, jobs_be
         gpus: _,
         missing_gpus: _,
         withheld: _,
+        withheld_causes: _,
         class: _,
         cores_by_numa: _,
         mem_mib: _,
@@ -56,6 +56,7 @@ pub(super) fn compare(state: &State, id: NodeId, old: &Node, new: &Node, jobs_be
         lacks: _,
         probation: _,
         fence_status: _,
+        fence_failed_wall_ms: _,
         last_outage: _,
     } = new;
     let mut diff = NodeDiff::default();
@@ -156,9 +157,18 @@ impl NodeDiff {
 }
 
 /// Why a node is out of service. Of an agent's reason only the code counts: its text may change at every check.
-pub(super) fn service_cause(admin: &NodeAdmin) -> Option<&str> {
+#[derive(PartialEq, Eq)]
+pub(super) enum ServiceCause<'a> {
+    Unfit { code: &'a str },
+    Other { reason: &'a str },
+}
+
+pub(super) fn service_cause(admin: &NodeAdmin) -> Option<ServiceCause<'_>> {
     let reason = admin.reason()?;
-    Some(reason.split_once(':').filter(|_| is_unfit(reason)).map_or(reason, |(code, _)| code))
+    Some(match admin.unfit_code() {
+        Some(code) => ServiceCause::Unfit { code },
+        None => ServiceCause::Other { reason },
+    })
 }
 
 fn installed_gpus(node: &Node) -> BTreeSet<String> {

@@ -84,7 +84,10 @@ impl State {
         job.spec.labels.retain(|name, value| is_viewer && self.is_public_label(name, value));
         let task = task.cloned().map(|mut task| {
             task.checkpoint = None;
-            task.attempts.iter_mut().for_each(|attempt| attempt.text.clear());
+            for attempt in &mut task.attempts {
+                attempt.text.clear();
+                attempt.recorded_cause = None;
+            }
             Cow::Owned(task)
         });
         RedactedJob { job: Cow::Owned(job), body: None, task, is_partial: true, is_shared: false }

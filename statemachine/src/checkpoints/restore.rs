@@ -1,10 +1,8 @@
 //! Decides which checkpoint version an attempt starts from, and holds a job that has none to start from.
 
-use vocabulary::checkpoint::RESTORE_FAILED;
-
 use crate::command::context::Ctx;
 use crate::id::{JobId, TaskKey, Token};
-use crate::record::{CheckpointSet, CheckpointVersion, Job, TaskOutcome, VersionRestore};
+use crate::record::{CheckpointSet, CheckpointVersion, Job, TaskOutcome, VerdictCause, VersionRestore};
 use crate::state::State;
 
 /// After this many failed restores in a row, a job falls back to its durable version.
@@ -21,8 +19,9 @@ impl State {
         let attempts = self.tasks.get(&TaskKey::only(job))?.value.attempts.iter().rev();
         // An outage of a holder explains the failures before its end, and is no reason to skip the newest version.
         let since_ms = if self.meta.level >= 6 { self.last_return_ms(set.saved().next()?) } else { 0 };
-        let failures =
-            attempts.take_while(|row| row.text.starts_with(RESTORE_FAILED) && row.granted_ms >= since_ms).count();
+        let failures = attempts
+            .take_while(|row| row.verdict_cause() == VerdictCause::RestoreFailed && row.granted_ms >= since_ms)
+            .count();
         let durable = set.saved().find(|version| version.was_durable || version.is_recovered)?;
         (failures >= MAX_FAILED_RESTORES && self.reachable_copies(durable) > 0).then_some(durable)
     }

@@ -22,8 +22,8 @@ use crate::encoding::extension::Extension;
 use crate::federation::Federate;
 use crate::id::*;
 use crate::record::{
-    Class, Consumption, DeviceLinks, Devices, GpuHealth, GpuSharing, History, IdlePolicyChange, KillStrength,
-    Partition, Role, StoredReply, UploadLimits, VerdictKind,
+    Class, Consumption, DeviceLinks, Devices, GpuCause, GpuHealth, GpuSharing, History, IdlePolicyChange, KillStrength,
+    OutCause, Partition, Role, StoredReply, UploadLimits, VerdictKind,
 };
 use crate::settings::OrderBy;
 use txn::{Txn, TxnReply};
@@ -192,6 +192,9 @@ pub enum Command {
         node: NodeId,
         gpu: GpuUuid,
         out: Option<String>,
+        /// With `out`. `None` below feature level 7.
+        #[serde(with = "Extension::<236>")]
+        cause: Option<GpuCause>,
     },
     /// Sets the cluster's count of a license.
     SetLicense {
@@ -314,6 +317,10 @@ pub enum Command {
         token: Token,
         pin: Box<crate::spec::ImagePin>,
     },
+    /// A call of the fence program for this node has failed.
+    RecordFencingFailure {
+        node: NodeId,
+    },
 }
 
 /// Cancels, holds or requeues a job, and records who did so and why.
@@ -365,7 +372,7 @@ impl Command {
     /// The feature level that introduced this variant. For its fields see `encoding::extension`.
     pub fn level(&self) -> u16 {
         match self {
-            Command::PinImage { .. } => 7,
+            Command::PinImage { .. } | Command::RecordFencingFailure { .. } => 7,
             Command::ControlJob(_) | Command::SetReservation(_) | Command::RemoveFiles(_) => 6,
             Command::HoldRestore | Command::ConfirmRestore => 5,
             Command::SubmitJob(submit) if submit.spec.is_client() => 4,
@@ -523,6 +530,9 @@ pub struct NodeOut {
     pub reason: String,
     /// Milliseconds of cluster time after which work that still runs there goes back to the queue; absent = it runs on.
     pub evict_in_ms: Option<u64>,
+    /// `None` below feature level 7.
+    #[serde(with = "Extension::<232>")]
+    pub cause: Option<OutCause>,
 }
 
 /// A node whose access to the cluster is revoked.
@@ -711,6 +721,16 @@ pub struct GpuHealthChange {
     pub reason: String,
     /// Ends the lease on this GPU as GPU_FAULT: the job is requeued without using up a retry.
     pub end_lease: bool,
+    /// `None` below feature level 7, and may be without a reason.
+    #[serde(with = "Extension::<234>")]
+    pub cause: Option<GpuCause>,
+}
+
+impl GpuHealthChange {
+    /// Whether an operator returns the GPU to service.
+    pub(crate) fn is_release(&self) -> bool {
+        self.cause.unwrap_or_else(|| crate::record::wording::gpu_cause(&self.reason)) == GpuCause::Released
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -257,6 +257,16 @@ pub const FIELDS: &[Field] = &[
     Field { number: 228, of: "SetReservation", name: "duration_change_ms", level: 7 },
     Field { number: 229, of: "Body", name: "image_pin", level: 7 },
     Field { number: 230, of: "Selector", name: "image_pins", level: 7 },
+    Field { number: 231, of: "NodeAdmin::Out", name: "recorded_cause", level: 7 },
+    Field { number: 232, of: "NodeOut", name: "cause", level: 7 },
+    Field { number: 233, of: "Gpu", name: "recorded_cause", level: 7 },
+    Field { number: 234, of: "GpuHealthChange", name: "cause", level: 7 },
+    Field { number: 235, of: "Node", name: "withheld_causes", level: 7 },
+    Field { number: 236, of: "Command::GpuAdmin", name: "cause", level: 7 },
+    Field { number: 237, of: "Verdict", name: "recorded_cause", level: 7 },
+    Field { number: 238, of: "AttemptRow", name: "recorded_cause", level: 7 },
+    Field { number: 239, of: "RemoteAttempt", name: "recorded_cause", level: 7 },
+    Field { number: 240, of: "Node", name: "fence_failed_wall_ms", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -5,8 +5,6 @@
 
 use std::ops::RangeInclusive;
 
-pub use vocabulary::compat::RECLAIMED;
-
 use super::preemption::mask_of;
 use crate::id::Token;
 use crate::record::*;
@@ -82,7 +80,9 @@ impl IdleWarning {
 impl Lease {
     pub fn is_reclaimed(&self) -> bool {
         let verdict = self.verdict.as_ref();
-        verdict.is_some_and(|verdict| verdict.kind == VerdictKind::Preempted && verdict.text.starts_with(RECLAIMED))
+        verdict.is_some_and(|verdict| {
+            verdict.kind == VerdictKind::Preempted && verdict.cause() == VerdictCause::IdleReclaim
+        })
     }
 
     /// The warning of an attempt that is still running.

@@ -7,7 +7,7 @@
 use planted::{Bug, planted};
 
 use super::preemption::Loss;
-use super::retry::{self, REQUEUED_BY};
+use super::retry;
 use super::time_slicing::gpu_milli_of;
 use super::transition::{self, AttemptCounter, CloseFacts, Trigger};
 use crate::command::context::Ctx;
@@ -34,13 +34,27 @@ pub(crate) struct Ruling {
     pub preemptor: Option<JobId>,
     pub for_turn: bool,
     pub text: String,
+    pub cause: VerdictCause,
     /// Another attempt would end the same way.
     pub in_vain: bool,
 }
 
 impl Ruling {
     pub(crate) fn new(kind: VerdictKind, text: impl Into<String>) -> Self {
-        Self { kind, exit: None, node: None, preemptor: None, for_turn: false, text: text.into(), in_vain: false }
+        Self {
+            kind,
+            exit: None,
+            node: None,
+            preemptor: None,
+            for_turn: false,
+            text: text.into(),
+            cause: VerdictCause::Other,
+            in_vain: false,
+        }
+    }
+
+    pub(crate) fn caused_by(self, cause: VerdictCause) -> Self {
+        Self { cause, ..self }
     }
 
     pub(crate) fn on(self, node: NodeId) -> Self {
@@ -80,6 +94,7 @@ impl State {
             for_turn: ruling.for_turn,
             text: clip(&ruling.text),
             in_vain: ruling.in_vain,
+            recorded_cause: self.storable_cause(ruling.cause),
         };
         self.leases.update(&token, |lease| lease.value.verdict = Some(verdict));
         Ok(())
@@ -219,7 +234,7 @@ impl State {
         if next.hold {
             self.jobs.update(&lease.task.job, |job| job.value.holds.launch = true);
         }
-        if next.burns == Some(AttemptCounter::Refused) && self.is_of_account(&verdict.text) {
+        if next.burns == Some(AttemptCounter::Refused) && self.is_of_account(verdict.cause()) {
             self.keep_to_account(lease.task.job);
         }
         if let Some(outcome) = outcome {
@@ -281,7 +296,7 @@ impl State {
             not_before_ms: self.meta.clock_ms.saturating_add(wait_ms),
             refused: self.is_refused(job, verdict),
             requeue_loop: requeue.is_some(),
-            no_requeue: job.spec.no_requeue() && !verdict.text.starts_with(REQUEUED_BY),
+            no_requeue: job.spec.no_requeue() && !verdict.cause().is_requeue(),
         })
     }
 
@@ -316,14 +331,17 @@ impl State {
             stay: None,
             gpu_milli: 0,
             cores_and_mem_mib: if is_exact { (0, 0) } else { (lease.amounts.cores, lease.amounts.mem_mib) },
+            recorded_cause: self.storable_cause(verdict.cause()),
         };
         let cause = row.cause();
         if let Some(rank) = lease.consumed.starved.filter(|_| cause == Some(EndCause::OutOfMemory)) {
             // Name the rank that ran out of memory: its peers often fail first, on losing contact with it.
             row.text = self.starved(lease, rank);
+            row.recorded_cause = self.storable_cause(VerdictCause::Rank(rank));
         }
         if cause == Some(EndCause::GpuMemory) {
             row.text = self.describe_gpu_overrun(lease);
+            row.recorded_cause = self.storable_cause(VerdictCause::Other);
         }
         let (run_ms, gpu_milli) = (self.booked_run_ms(lease), gpu_milli_of(lease));
         let turn_gpu_ms = self.meta.settings.planning.turn_gpu_ms;

@@ -3,11 +3,9 @@
 use planted::{Bug, planted};
 
 use crate::id::TaskKey;
-use crate::record::{AttemptRow, Task, Verdict, VerdictKind};
+use crate::record::{AttemptRow, Task, Verdict, VerdictCause, VerdictKind};
 use crate::spec::Retry;
 
-/// How the verdict of a requeued attempt begins.
-pub(crate) const REQUEUED_BY: &str = "requeued by";
 /// An attempt that is requeued within this run time was requeued early.
 const EARLY_REQUEUE_THRESHOLD_MS: u64 = 60_000;
 /// Consecutive early requeues that have no backoff.
@@ -15,15 +13,24 @@ const FREE_REQUEUES: usize = 2;
 
 /// Which backoff (from 1) follows an attempt that ends with `verdict` after `run_ms`, if the task is in a requeue loop.
 pub(crate) fn nth_requeue_backoff(task: &Task, verdict: &Verdict, run_ms: u64) -> Option<u32> {
-    let is_early = |kind: VerdictKind, text: &str, run_ms: u64| {
-        kind == VerdictKind::Preempted && text.starts_with(REQUEUED_BY) && run_ms < EARLY_REQUEUE_THRESHOLD_MS
-    };
-    if !is_early(verdict.kind, &verdict.text, run_ms) {
+    if !is_early_requeue(verdict.kind, verdict.cause(), run_ms) {
         return None;
     }
-    let run_ms_of = |row: &AttemptRow| row.started_ms.map_or(0, |started_ms| row.ended_ms.saturating_sub(started_ms));
-    let before = task.attempts.iter().rev().take_while(|row| is_early(row.verdict, &row.text, run_ms_of(row))).count();
+    let before = task
+        .attempts
+        .iter()
+        .rev()
+        .take_while(|row| is_early_requeue(row.verdict, row.verdict_cause(), run_ms_of(row)))
+        .count();
     u32::try_from(before.checked_sub(FREE_REQUEUES)? + 1).ok()
+}
+
+fn is_early_requeue(kind: VerdictKind, cause: VerdictCause, run_ms: u64) -> bool {
+    kind == VerdictKind::Preempted && cause.is_requeue() && run_ms < EARLY_REQUEUE_THRESHOLD_MS
+}
+
+fn run_ms_of(row: &AttemptRow) -> u64 {
+    row.started_ms.map_or(0, |started_ms| row.ended_ms.saturating_sub(started_ms))
 }
 
 /// The wait before the `nth` retry (from 1), in ms: min(initial x multiplier^(n-1), max), then +-25 % derived from

@@ -7,8 +7,6 @@ use std::cmp::Reverse;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
-pub use vocabulary::compat::{HOST_IS_ALIVE, RENAMED, is_unfit};
-
 pub use super::capacity::{
     DEFAULT_MEM_MIB, FreeResources, HostRange, MAX_GPUS, NodeCapacity, cores_of, range_on, request_on, share_on,
 };
@@ -362,6 +360,7 @@ mod tests {
             health: if slot == 1 { GpuHealth::Quarantined } else { GpuHealth::Ok },
             reason: String::new(),
             xid: 0,
+            recorded_cause: None,
         };
         Node {
             name: "n".into(),
@@ -387,6 +386,8 @@ mod tests {
             withheld: Default::default(),
             probation: Default::default(),
             fence_status: Default::default(),
+            withheld_causes: Default::default(),
+            fence_failed_wall_ms: None,
             last_outage: None,
             driver: String::new(),
             missing_gpus: Vec::new(),

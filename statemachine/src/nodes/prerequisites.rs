@@ -8,12 +8,10 @@
 use std::collections::BTreeSet;
 
 use crate::id::*;
-use crate::record::{Job, Verdict};
+use crate::record::{Job, Verdict, VerdictCause};
 use crate::spec::{Body, Shape};
 use crate::state::State;
 
-/// First word of the reason for which an agent refuses a job for its user's account.
-const ACCOUNT: &str = "ACCOUNT:";
 /// Maximum missing prerequisites recorded per node. Jobs that need others are retried there with increasing backoff.
 const MAX_MISSING_PER_NODE: usize = 1_000;
 /// Maximum missing prerequisites recorded per job.
@@ -40,9 +38,9 @@ fn directory(body: &Body) -> String {
 }
 
 impl State {
-    /// Whether a launch failed with this reason because of the user's account.
-    pub(crate) fn is_of_account(&self, why: &str) -> bool {
-        self.meta.level >= 2 && why.starts_with(ACCOUNT)
+    /// Whether a launch failed because of the user's account.
+    pub(crate) fn is_of_account(&self, cause: VerdictCause) -> bool {
+        self.meta.level >= 2 && cause == VerdictCause::NoAccount
     }
 
     /// Whether any node lacks this account or prerequisite.
@@ -55,7 +53,7 @@ impl State {
     pub(crate) fn is_refused(&self, job: &Job, verdict: &Verdict) -> bool {
         let Some(node) = verdict.node.and_then(|node| self.nodes.get(&node)) else { return false };
         let lacks = &node.value.lacks;
-        if self.is_of_account(&verdict.text) {
+        if self.is_of_account(verdict.cause()) {
             return lacks.contains(self.user_name(job.user));
         }
         let selector = job.spec.shape.node_selector.as_ref();

@@ -9,8 +9,6 @@ use crate::state::State;
 pub const CLUSTER_AUTHOR: &str = "ares";
 /// The actor of commands that are proposed after the site's fencing program has run.
 pub const FENCING_ACTOR: &str = "node fencing";
-/// The reason text of a GPU that an operator returned to service.
-pub const RELEASED: &str = "released by an operator";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeStatus {

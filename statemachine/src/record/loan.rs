@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Consumption, EndCause, Exit, TaskOutcome, VerdictKind};
+use super::{Consumption, EndCause, Exit, TaskOutcome, VerdictCause, VerdictKind};
 use crate::encoding::extension::Extension;
 use crate::id::*;
 
@@ -130,6 +130,9 @@ pub struct RemoteAttempt {
     /// Thousandths of GPUs that it was granted; 0 = not reported.
     #[serde(with = "Extension::<151>")]
     pub gpu_milli: u32,
+    /// `None` without a verdict, or if either cluster is below feature level 7.
+    #[serde(with = "Extension::<239>")]
+    pub recorded_cause: Option<VerdictCause>,
 }
 
 /// Where in a partner an attempt ran.

@@ -6,6 +6,7 @@
 mod accounting;
 mod audit;
 mod auth;
+mod cause;
 mod checkpoint;
 pub(crate) mod event;
 mod idle;
@@ -21,10 +22,12 @@ mod session;
 pub mod spec;
 mod tenant;
 mod upload;
+pub(crate) mod wording;
 
 pub use accounting::*;
 pub use audit::*;
 pub use auth::*;
+pub use cause::*;
 pub use checkpoint::*;
 pub use idle::*;
 pub use jobs::array::*;
@@ -53,6 +56,7 @@ pub use session::*;
 pub use spec::{Body, JobSpec, SpecChange};
 pub use tenant::*;
 pub use upload::*;
+pub use wording::{ACCESS_REVOKED, RELEASED, REMOVED, renamed_reason};
 
 use crate::id::Revision;
 

@@ -28,6 +28,7 @@ use samples::{
 
 mod access_rules;
 mod accounting;
+mod causes;
 mod checkpoints;
 mod commands;
 mod devices;
@@ -208,7 +209,7 @@ fn record_encodings_match_the_golden_file() {
     for kill in [KillStrength::PidNamespace, KillStrength::Cgroup, KillStrength::Weak] {
         golden.record(&format!("node.{kill:?}"), &versioned(node(NodeAdmin::Ready, kill)));
     }
-    let out = |back_ms| NodeAdmin::Out { reason: "fans".into(), evict_ms: Some(60_000), back_ms };
+    let out = |back_ms| NodeAdmin::Out { reason: "fans".into(), evict_ms: Some(60_000), back_ms, recorded_cause: None };
     golden.record("node.out", &versioned(node(out(0), KillStrength::Weak)));
     golden.record("node.out_for_a_while", &versioned(node(out(300), KillStrength::Weak)));
     let lacks = ["ann".into(), "bob".into()].into();
@@ -362,6 +363,7 @@ fn record_encodings_match_the_golden_file() {
     golden.record("gpu_token", &versioned(Token(7)));
     let task = Some(versioned(task(Phase::Ended { outcome: TaskOutcome::Failed })));
     golden.record("history", &HistoryRow { id: JobId(1), job: versioned(job()), body: body(), task, bucket: 2 });
+    causes::records(&mut golden);
     devices::records(&mut golden);
     federation::records(&mut golden);
     updates::records(&mut golden);
@@ -592,6 +594,8 @@ fn log_entry_encodings_match_the_golden_file() {
     golden.bytes("update_job.name", &codec::encode_entry(&rename));
     let options = Entry { level: 6, clock_ms: 1, wall_ms: 2, salt: 3, cmds: updates::options() };
     golden.bytes("update_job.options", &codec::encode_entry(&options));
+    let causes = Entry { level: 7, clock_ms: 1, wall_ms: 2, salt: 3, cmds: causes::commands() };
+    golden.bytes("causes", &codec::encode_entry(&causes));
     golden.bytes("empty", &codec::encode_entry(&Entry { level: 1, clock_ms: 0, wall_ms: 0, salt: 0, cmds: vec![] }));
     golden.check();
 }

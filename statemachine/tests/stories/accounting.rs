@@ -295,7 +295,10 @@ fn efficiency_tracks_nodes_that_join_drain_fail_and_leave() {
     let (second, _) = world.register(new_node("n2", 2, 4));
     let job = world.submit(one_gpu());
     let token = start(&mut world, job, second);
-    world.run(Command::NodeAdmin { node: second, out: Some(NodeOut { reason: "fans".into(), evict_in_ms: None }) });
+    world.run(Command::NodeAdmin {
+        node: second,
+        out: Some(NodeOut { reason: "fans".into(), evict_in_ms: None, cause: None }),
+    });
     world.wait(HOUR);
     assert_eq!(efficiency(&world), [1, 1, 0, 0, 8, 3, 12], "a held GPU of a draining node counts once");
     world.report(second, token, ended(0, 1, 0)).expect("a live part");

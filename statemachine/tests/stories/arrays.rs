@@ -420,6 +420,7 @@ fn successive_gpu_faults_hold_a_job_or_its_array() {
                     xid: 8,
                     reason,
                     end_lease: true,
+                    cause: None,
                 }));
             }
             for token in tokens {

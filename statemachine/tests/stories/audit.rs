@@ -72,7 +72,7 @@ fn node_joins_and_removals_are_recorded_but_not_restarts() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 4));
     world.register(new_node("n1", 1, 4));
-    let out = |reason: &str| Some(NodeOut { reason: reason.into(), evict_in_ms: None });
+    let out = |reason: &str| Some(NodeOut { reason: reason.into(), evict_in_ms: None, cause: None });
     accepted(&mut world, "oscar", Command::NodeAdmin { node, out: out("fans") });
     // Its agent takes it out and back in by itself.
     accepted(&mut world, "node 1", Command::NodeAdmin { node, out: out("DISK_FULL") });

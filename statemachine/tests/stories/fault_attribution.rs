@@ -65,6 +65,7 @@ impl Gang {
             xid: 79,
             reason,
             end_lease: true,
+            cause: None,
         }));
         self.exit(ExitCause::Own);
     }

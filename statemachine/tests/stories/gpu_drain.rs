@@ -7,7 +7,7 @@ use statemachine::record::*;
 use statemachine::*;
 
 fn admin(node: NodeId, gpu: GpuUuid, reason: &str) -> Command {
-    Command::GpuAdmin { node, gpu, out: (!reason.is_empty()).then(|| reason.to_owned()) }
+    Command::GpuAdmin { node, gpu, out: (!reason.is_empty()).then(|| reason.to_owned()), cause: None }
 }
 
 fn gpu_health(world: &World, node: NodeId) -> Vec<(GpuHealth, String)> {
@@ -17,7 +17,16 @@ fn gpu_health(world: &World, node: NodeId) -> Vec<(GpuHealth, String)> {
 
 fn health(world: &mut World, node: NodeId, slot: u8, health: GpuHealth) {
     let epoch = world.epoch(node);
-    let change = GpuHealthChange { node, epoch, slot, health, xid: 0, reason: "the driver".into(), end_lease: false };
+    let change = GpuHealthChange {
+        node,
+        epoch,
+        slot,
+        health,
+        xid: 0,
+        reason: "the driver".into(),
+        end_lease: false,
+        cause: None,
+    };
     assert_eq!(World::code(&world.run(Command::GpuHealth(change))), None);
 }
 
@@ -111,6 +120,6 @@ fn an_operator_clears_an_xid_that_came_with_the_registration() {
     (facts.gpus[0].health, facts.gpus[0].reason) = (GpuHealth::DrainWhenIdle, "XID 92: corrected errors".into());
     let gpu = facts.gpus[0].uuid;
     let (node, _) = world.register(facts);
-    world.run(Command::GpuAdmin { node, gpu, out: None });
+    world.run(Command::GpuAdmin { node, gpu, out: None, cause: None });
     assert_eq!(world.state.nodes.get(&node).unwrap().value.gpus[0].health, GpuHealth::Ok);
 }

@@ -87,7 +87,16 @@ fn a_gpu_fault_ends_every_job_that_shares_the_gpu() {
     let (node, epoch) = world.register(node(&running));
     assert_eq!(free_milli(&world), 250);
     let (health, reason) = (GpuHealth::Quarantined, String::new());
-    world.run(Command::GpuHealth(GpuHealthChange { node, epoch, slot: 0, health, xid: 79, reason, end_lease: true }));
+    world.run(Command::GpuHealth(GpuHealthChange {
+        node,
+        epoch,
+        slot: 0,
+        health,
+        xid: 79,
+        reason,
+        end_lease: true,
+        cause: None,
+    }));
     for (_, token) in running {
         assert_eq!(world.state.leases.get(&token).unwrap().value.verdict.as_ref().unwrap().kind, VerdictKind::GpuFault);
     }

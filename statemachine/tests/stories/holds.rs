@@ -124,7 +124,7 @@ fn a_requeue_cuts_a_backoff_short() {
 fn a_drained_node_preempts_its_jobs_only_at_the_eviction_time() {
     let mut world = World::new();
     let (node, id, token) = running(&mut world);
-    let out = |evict_in_ms| Some(NodeOut { reason: "new fans".into(), evict_in_ms });
+    let out = |evict_in_ms| Some(NodeOut { reason: "new fans".into(), evict_in_ms, cause: None });
     world.run(Command::NodeAdmin { node, out: out(None) });
     assert_eq!(world.state.next_due_ms(), None);
     world.run(Command::NodeAdmin { node, out: out(Some(60_000)) });
@@ -142,7 +142,10 @@ fn a_drained_node_preempts_its_jobs_only_at_the_eviction_time() {
 fn resuming_a_node_cancels_its_scheduled_eviction() {
     let mut world = World::new();
     let (node, id, _) = running(&mut world);
-    world.run(Command::NodeAdmin { node, out: Some(NodeOut { reason: "fans".into(), evict_in_ms: Some(1_000) }) });
+    world.run(Command::NodeAdmin {
+        node,
+        out: Some(NodeOut { reason: "fans".into(), evict_in_ms: Some(1_000), cause: None }),
+    });
     world.run(Command::NodeAdmin { node, out: None });
     world.wait(10_000);
     assert_eq!(world.shown(id), "RUNNING");

@@ -82,7 +82,7 @@ fn a_nodes_key_can_be_revoked_while_it_still_has_leases() {
     assert_eq!(World::code(&world.run(Command::RemoveNode { node })), Some(Code::Conflict));
     assert_eq!(World::code(&world.run(shut_out())), None);
     assert!(admin(&world, node).is_revoked());
-    for out in [None, Some(NodeOut { reason: "new fans".into(), evict_in_ms: None })] {
+    for out in [None, Some(NodeOut { reason: "new fans".into(), evict_in_ms: None, cause: None })] {
         let Outcome::Rejected(refused) = world.run(Command::NodeAdmin { node, out }) else { panic!("it stays out") };
         assert_eq!((refused.code, refused.detail.contains("ares invite")), (Code::Conflict, true));
     }

@@ -5,6 +5,7 @@ mod arrays;
 mod audit;
 mod bulk_operations;
 mod cancel_tasks;
+mod causes;
 mod charges;
 mod control;
 mod deduplication;

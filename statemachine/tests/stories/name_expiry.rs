@@ -129,7 +129,7 @@ fn a_removed_node_that_registers_again_starts_out_of_service() {
     assert_eq!(World::code(&world.run(remove(third))), None);
     let (back, _) = world.register(new_node("n1", 1, 4));
     let admin = |world: &World, node| world.state.nodes.get(&node).unwrap().value.admin.clone();
-    assert_eq!(admin(&world, back), NodeAdmin::Out { reason: REMOVED.into(), evict_ms: None, back_ms: 0 });
+    assert_eq!(admin(&world, back).cause(), Some(OutCause::Removed));
     world.run(Command::NodeAdmin { node: back, out: None });
     world.register(new_node("n1", 1, 4));
     assert_eq!(admin(&world, back), NodeAdmin::Ready);

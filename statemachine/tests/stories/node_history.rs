@@ -37,12 +37,13 @@ fn respond(world: &mut World, nodes: &[NodeId]) {
 
 fn set_health(world: &mut World, node: NodeId, health: GpuHealth) {
     let epoch = world.epoch(node);
-    let change = GpuHealthChange { node, epoch, slot: 0, health, xid: 0, reason: "hot".into(), end_lease: false };
+    let change =
+        GpuHealthChange { node, epoch, slot: 0, health, xid: 0, reason: "hot".into(), end_lease: false, cause: None };
     world.run_as("node 1", None, Command::GpuHealth(change));
 }
 
 fn drain(node: NodeId, reason: &str, evict_in_ms: Option<u64>) -> Command {
-    Command::NodeAdmin { node, out: Some(NodeOut { reason: reason.into(), evict_in_ms }) }
+    Command::NodeAdmin { node, out: Some(NodeOut { reason: reason.into(), evict_in_ms, cause: None }) }
 }
 
 fn start_job(world: &mut World, node: NodeId) -> Token {
@@ -157,7 +158,11 @@ fn a_flapping_node_gets_an_hourly_summary_that_ends_in_its_true_status() {
         respond(&mut world, &[id]);
     }
     fall_silent(&mut world, &[id]);
-    world.run_as("oscar", None, Command::GpuAdmin { node: id, gpu: node(&world, id).gpus[0].uuid, out: None });
+    world.run_as(
+        "oscar",
+        None,
+        Command::GpuAdmin { node: id, gpu: node(&world, id).gpus[0].uuid, out: None, cause: None },
+    );
     assert_eq!(records(&world).len(), 61, "an operator's record is never dropped");
     assert!(world.state.next_due_ms().is_some_and(|due_ms| due_ms <= HOUR_MS));
     world.wait(HOUR_MS);
@@ -238,7 +243,7 @@ fn a_vanished_gpu_is_missing_until_it_returns_is_replaced_or_is_released() {
         with_last(|_| {}),
         with_last(|gpu| gpu.uuid.0[2] = 9),
         Command::RegisterNode(Box::new(elsewhere)),
-        Command::GpuAdmin { node: NodeId(1), gpu: lost, out: None },
+        Command::GpuAdmin { node: NodeId(1), gpu: lost, out: None, cause: None },
     ];
     for (ending, is_busy) in endings.iter().flat_map(|ending| [(ending, false), (ending, true)]) {
         let mut world = World::new();
@@ -251,7 +256,7 @@ fn a_vanished_gpu_is_missing_until_it_returns_is_replaced_or_is_released() {
             world.register(RegisterNode { boot_id: [boot; 16], ..new_node("n1", 1, 2) });
             assert_eq!(missing(&world, id), [lost]);
         }
-        let quarantine = Command::GpuAdmin { node: id, gpu: lost, out: Some("odd".into()) };
+        let quarantine = Command::GpuAdmin { node: id, gpu: lost, out: Some("odd".into()), cause: None };
         assert_eq!(World::code(&world.run(quarantine)), Some(Code::NotFound));
         match ending.clone() {
             Command::RegisterNode(register) => drop(world.register(*register)),

@@ -412,6 +412,7 @@ fn a_gpu_fault_requeues_its_job_without_consuming_a_retry() {
         xid: 79,
         reason: "fell off the bus".into(),
         end_lease: true,
+        cause: None,
     };
     world.run(Command::GpuHealth(change));
     assert_eq!(world.shown(id), "STARTING ending=GPU_FAULT");
@@ -436,6 +437,7 @@ fn a_gpu_fault_requeues_its_job_without_consuming_a_retry() {
         xid: 0,
         reason: RELEASED.to_owned(),
         end_lease: false,
+        cause: None,
     };
     world.run(Command::GpuHealth(sound));
     let mut again = new_node("n1", 1, 2);
@@ -452,7 +454,16 @@ fn a_lost_gpu_stays_out_of_service_until_the_node_reboots() {
         [(0, GpuHealth::Gone, 0), (1, GpuHealth::DrainWhenIdle, 63), (2, GpuHealth::DrainWhenIdle, 0)]
     {
         let reason = "GPU lost".to_owned();
-        world.run(Command::GpuHealth(GpuHealthChange { node, epoch, slot, health, xid, reason, end_lease: false }));
+        world.run(Command::GpuHealth(GpuHealthChange {
+            node,
+            epoch,
+            slot,
+            health,
+            xid,
+            reason,
+            end_lease: false,
+            cause: None,
+        }));
     }
     let health = |world: &World| -> Vec<GpuHealth> {
         world.state.nodes.get(&node).unwrap().value.gpus.iter().map(|gpu| gpu.health).collect()

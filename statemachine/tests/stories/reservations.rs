@@ -312,7 +312,7 @@ fn a_count_prefers_nodes_that_are_neither_drained_nor_silent() {
         let mut world = World::new();
         world.level = level;
         let ids = [1, 2, 3, 4].map(|seed| world.register(new_node(&format!("n{seed}"), seed, 4)).0);
-        let out = Some(NodeOut { reason: "bad fan".into(), evict_in_ms: None });
+        let out = Some(NodeOut { reason: "bad fan".into(), evict_in_ms: None, cause: None });
         world.run(Command::NodeAdmin { node: ids[0], out });
         world.run_as("ares", None, Command::RecordReachability { unreachable: vec![ids[1]], reachable: vec![] });
         let nodes = NodeSelection { count: 2, ..NodeSelection::default() };

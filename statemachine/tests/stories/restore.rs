@@ -143,7 +143,7 @@ fn after_a_restore_a_node_takes_jobs_only_once_registered_and_not_drained() {
     let mut world = World::new();
     rejoin(&mut world, new_node("n1", 1, 2));
     let (drained, _) = rejoin(&mut world, new_node("n2", 2, 2));
-    let out = NodeOut { reason: "fans".into(), evict_in_ms: None };
+    let out = NodeOut { reason: "fans".into(), evict_in_ms: None, cause: None };
     world.run(Command::NodeAdmin { node: drained, out: Some(out) });
     restore(&mut world, 1);
     let id = world.submit(one_gpu());

@@ -43,6 +43,7 @@ fn job() -> v1::Job {
     let exit = Some(v1::Exit { code: 3, signal: 9 });
     v1::Job {
         id: 17,
+        restore_hold: 0,
         spec: Some(sample::spec()),
         user: "ann".into(),
         state: "FAILED".into(),
@@ -78,6 +79,8 @@ fn job() -> v1::Job {
             cancelled_by: "carol".into(),
         }),
         attempts: vec![v1::Attempt {
+            verdict_cause: v1::VerdictCause::Rank.into(),
+            deciding_rank: Some(4),
             attempt: 2,
             token: 1 << 60,
             verdict: "FAILED".into(),
@@ -198,6 +201,9 @@ fn job_json_matches_the_golden_file() {
 #[test]
 fn node_json_matches_the_golden_file() {
     let machine = v1::Node {
+        out_cause: v1::OutCause::Operator.into(),
+        is_silent: false,
+        is_host_alive: false,
         drain_reason: None,
         id: 4,
         name: "n1".into(),
@@ -213,6 +219,7 @@ fn node_json_matches_the_golden_file() {
         mem_mib: 1 << 20,
         mem_free_mib: 1 << 18,
         gpus: vec![v1::Gpu {
+            cause: v1::GpuCause::Xid.into(),
             slot: 3,
             uuid: "GPU-00000000-0000-0000-0000-000000000001".into(),
             r#type: "h100".into(),

@@ -1,7 +1,7 @@
 //! How a job ended, in words.
 
 use proto::v1;
-use vocabulary::{JobState, Verdict, compat};
+use vocabulary::{JobState, Verdict};
 
 use crate::request::job_inputs::awaited_job;
 
@@ -18,8 +18,7 @@ pub fn describe_end(job: &v1::Job) -> Option<String> {
         let details: Vec<String> = [why, tasks].into_iter().flatten().collect();
         return Some(format!("{}: {}", result.outcome, details.join("; ")));
     }
-    let text = job.attempts.last().map(|attempt| attempt.text.as_str()).filter(|text| !text.is_empty());
-    let text = text.map(|text| of_script(job, text));
+    let text = job.attempts.last().filter(|attempt| !attempt.text.is_empty()).map(|attempt| verdict_text(job, attempt));
     let why =
         text.filter(|_| result.outcome != JobState::Succeeded).map(|text| format!(": {text}")).unwrap_or_default();
     let cause = if result.cause.is_empty() { String::new() } else { format!("{}, ", result.cause) };
@@ -43,15 +42,17 @@ pub fn array_summary(progress: &v1::ArrayProgress) -> String {
 }
 
 /// A batch script is rank 0 of its job, and no task of srun.
-fn of_script(job: &v1::Job, text: &str) -> String {
+fn verdict_text(job: &v1::Job, attempt: &v1::Attempt) -> String {
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
     let is_alone = shape.is_some_and(|shape| shape.nodes == 1 && shape.ranks_per_node <= 1);
     let body = job.spec.as_ref().and_then(|spec| spec.body.as_ref()).filter(|body| body.no_rank_variables);
     let attached = body.and_then(|body| body.attached.as_ref());
     let is_batch = attached.is_some_and(|attached| !attached.script.is_empty() && (attached.once || is_alone));
-    compat::split_rank(text)
-        .filter(|(rank, _)| *rank == 0 && is_batch)
-        .map_or_else(|| text.to_owned(), |(_, rest)| format!("its script {rest}"))
+    if is_batch && attempt.deciding_rank == Some(0) {
+        attempt.text.replacen("rank 0", "its script", 1)
+    } else {
+        attempt.text.clone()
+    }
 }
 
 /// Why a job ended, if its last attempt did not decide that.

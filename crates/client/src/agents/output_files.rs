@@ -58,7 +58,8 @@ impl OutputFiles {
         let mut bytes = 0;
         let mut take = |what: &str, pattern: &str| {
             let line = log[bytes..].split_inclusive(|byte| *byte == b'\n').next()?;
-            let path = std::str::from_utf8(line).ok()?.strip_prefix(&vocabulary::compat::output_file_prefix(what))?;
+            let path =
+                std::str::from_utf8(line).ok()?.strip_prefix(&vocabulary::log_notice::output_file_prefix(what))?;
             let fixed = pattern.split('%').next().filter(|fixed| !fixed.is_empty())?;
             let path = path.strip_suffix('\n').filter(|path| path.starts_with(fixed))?;
             bytes += line.len();

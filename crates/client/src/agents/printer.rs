@@ -13,7 +13,7 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 const CLEAR: &[u8] = output::TO_END.as_bytes();
 
 /// The prefix of the agent's notices about output files.
-const OF_FILES: &[u8] = vocabulary::compat::OUTPUT_FILE_NOTICE.as_bytes();
+const OF_FILES: &[u8] = vocabulary::log_notice::OUTPUT_FILE_NOTICE.as_bytes();
 
 /// What stands before each line: `3` for a process, `17_5` for a task, `17_5 3` for a process of a task.
 fn label(which: OutputSelector) -> Option<String> {

@@ -2,7 +2,6 @@
 
 use proto::v1;
 
-use super::pending_reason::plain;
 use crate::output::humanize::spelled;
 
 /// Whether the job has to wait.
@@ -32,7 +31,8 @@ pub fn print_warning(prefix: &str, warning: &str) {
 pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: &str) -> Option<String> {
     /// A typical wait for a node to return.
     const SUGGESTED_DEADLINE_MS: u64 = 600_000;
-    let (id, why) = (reply.job_id, plain(&reply.hopeless));
+    let id = reply.job_id;
+    let why = &reply.hopeless;
     // A deadline is that of the job's end if it has a time limit.
     let deadline = match spec.deadline_unix_ms {
         0 => format!(

@@ -41,7 +41,7 @@ pub fn starts_again(job: &v1::Job, over: &v1::Attempt) -> Option<String> {
     if Verdict::parse(&over.verdict).is_launch_failure() {
         return None;
     }
-    if over.text.starts_with(vocabulary::compat::RECLAIMED) {
+    if over.verdict_cause() == v1::VerdictCause::IdleReclaim {
         return Some(format!(
             "Attempt {} was preempted for job {} because its GPUs were idle; ares release {} restarts the job.",
             over.attempt,

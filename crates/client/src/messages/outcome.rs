@@ -2,7 +2,7 @@
 
 use api_model::view::{describe_end, why_ended};
 use proto::v1;
-use vocabulary::{JobState, compat};
+use vocabulary::JobState;
 
 use super::out_of_memory;
 use super::output_files::caveat;
@@ -96,7 +96,7 @@ fn cut_short(job: &v1::Job, result: &v1::Result) -> Option<String> {
 
 /// The rank whose failure ended the job, unless it is rank 0, whose output is shown anyway.
 pub fn failed_rank(job: &v1::Job) -> Option<u32> {
-    compat::split_rank(&job.attempts.last()?.text).map(|(rank, _)| rank).filter(|rank| *rank > 0)
+    job.attempts.last()?.deciding_rank.filter(|rank| *rank > 0)
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Why a job waits.
 
 use proto::v1;
-use vocabulary::{Verdict, compat};
+use vocabulary::Verdict;
+use vocabulary::pending::SOON;
 
 use super::attempts::could_not_start;
 use crate::output::humanize::to_come;
@@ -18,28 +19,18 @@ pub fn reason(job: &v1::Job, now: i64) -> String {
             Some(text) => format!("{text}. Waiting won't help until that is fixed"),
             None => job.reason.clone(),
         },
-        _ => plain(&job.reason),
+        _ => job.reason.clone(),
     }
 }
 
 /// The line about a job that waits, for a command that follows it; `None` = it starts soon, or does not wait.
 pub fn line(job: &v1::Job) -> Option<String> {
-    let waits = !job.reason.is_empty() && !compat::starts_soon(&job.reason);
+    let waits = !job.reason.is_empty() && job.reason_code != SOON;
     waits.then(|| {
         let reason = reason(job, jiff::Timestamp::now().as_millisecond());
         let verb = if reason.starts_with("waits ") { "" } else { "waits: " };
         format!("Job {} {verb}{}.", job.id, reason.trim_end_matches('.'))
     })
-}
-
-/// The cluster's reason. If no node satisfies a constraint, the reason holds only counts, so the text explains the
-/// constraint instead.
-pub fn plain(reason: &str) -> String {
-    let Some(constraint) = compat::unsatisfied_constraint(reason) else { return reason.to_owned() };
-    format!(
-        "no node satisfies --constraint {constraint}. Constraints match node labels (see ares nodes -o json); to \
-         request a GPU type, use --gpu-type"
-    )
 }
 
 #[cfg(test)]

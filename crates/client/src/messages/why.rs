@@ -1,11 +1,10 @@
 //! The answer to why a job waits, when it starts, and what would start it sooner.
 
 use proto::v1;
+use vocabulary::JobState;
 use vocabulary::text::memory;
-use vocabulary::{JobState, compat};
 
 use super::attempts::placement;
-use super::pending_reason::plain;
 use crate::output::humanize::{counted, numbered, to_come};
 
 /// The answer as text, with a summary in the first line.
@@ -31,7 +30,7 @@ pub fn lines_about(job: &str, why: &v1::Why) -> Vec<String> {
         lines.extend(why.parts.iter().map(|part| row("Placement", &placement(part))));
         return lines;
     }
-    let mut lines = vec![format!("{job} waits: {}.", why.code), row("Reason", &reason(why)), row("Do", &advice(why))];
+    let mut lines = vec![format!("{job} waits: {}.", why.code), row("Reason", &reason(why)), row("Do", &why.advice)];
     lines.extend(why.holders.iter().map(|holder| row("Held by", &held_by(holder, &why.code, why.now_unix_ms))));
     lines.push(row("Start", &start(why)));
     lines.extend(why.assumes.iter().map(|assumed| row("  assumes", assumed)));
@@ -39,19 +38,10 @@ pub fn lines_about(job: &str, why: &v1::Why) -> Vec<String> {
     lines
 }
 
-/// The cluster's advice, with the id of the job that it means.
-fn advice(why: &v1::Why) -> String {
-    let parent = compat::awaited_job(&why.reason);
-    match parent.filter(|_| why.advice.ends_with("ares why")) {
-        Some(parent) => format!("{} {parent}", why.advice),
-        None => why.advice.clone(),
-    }
-}
-
 pub(super) fn reason(why: &v1::Why) -> String {
     match (why.code.as_str(), why.soonest_unix_ms) {
         ("BEGIN_TIME", begin) if begin > why.now_unix_ms => format!("begins at {}", to_come(begin, why.now_unix_ms)),
-        _ => plain(&why.reason),
+        _ => why.reason.clone(),
     }
 }
 

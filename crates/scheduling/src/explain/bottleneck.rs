@@ -207,6 +207,11 @@ impl BottleneckQuery<'_> {
             Reason::Constraint {
                 needs: self.needs(None),
                 text,
+                has_labels: self
+                    .shape
+                    .node_selector
+                    .as_ref()
+                    .is_some_and(|selector| selector.constraint != Default::default()),
                 able,
                 others,
                 gone,

@@ -11,7 +11,6 @@ mod window;
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::command::Preempt;
-pub use statemachine::jobs::idle::RECLAIMED;
 use statemachine::record::{IdleMode, IdleRule, Lease, PartState};
 use statemachine::{Command, NodeId, State, Token};
 

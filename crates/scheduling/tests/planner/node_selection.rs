@@ -126,8 +126,8 @@ fn a_too_narrow_selector_is_reported_with_suggestions() {
     let job = site.submit(on(by_labels("rack=r7"), gpus(8)), 0, &[]);
     let reason = site.reason(job);
     assert_eq!(reason.code(), "CONSTRAINT");
-    let text = "needs 8 GPUs on one node among 0 of 3 nodes allowed by --constraint rack=r7; \
-         0 of these could run it, and 3 of the excluded nodes";
+    let text = "no node satisfies --constraint rack=r7. Constraints match node labels (see ares nodes -o json); to \
+         request a GPU type, use --gpu-type";
     assert_eq!(reason.to_string(), text);
     let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).unwrap();
     let asks: Vec<(&str, Start)> = report.changes.iter().map(|change| (&*change.ask, change.start)).collect();

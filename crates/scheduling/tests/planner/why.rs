@@ -426,7 +426,7 @@ fn the_start_estimate_counts_leaderless_time_against_a_running_jobs_limit() {
 fn resuming_a_node_that_recovers_by_itself_is_not_suggested() {
     let mut site = Site::default();
     let node = site.join("n01", mock_v100());
-    let out = NodeOut { reason: "DISK_FULL: no room".into(), evict_in_ms: None };
+    let out = NodeOut { reason: "DISK_FULL: no room".into(), evict_in_ms: None, cause: None };
     site.command(Command::NodeAdmin { node, out: Some(out) });
     let job = submit(&mut site, gpus(4), MINUTE);
     assert!(asks(&ask(&site, job)).is_empty());

@@ -361,7 +361,10 @@ impl Site {
     }
 
     pub fn out(&mut self, node: NodeId) {
-        self.done(Command::NodeAdmin { node, out: Some(NodeOut { reason: "maintenance".into(), evict_in_ms: None }) });
+        self.done(Command::NodeAdmin {
+            node,
+            out: Some(NodeOut { reason: "maintenance".into(), evict_in_ms: None, cause: None }),
+        });
     }
 
     pub fn sick(&mut self, node: NodeId, slot: u8) {
@@ -374,6 +377,7 @@ impl Site {
             xid: 79,
             reason: "fell off the bus".into(),
             end_lease: false,
+            cause: None,
         }));
     }
 

@@ -11,7 +11,6 @@ use proto::{abroad, v1};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
-use vocabulary::compat;
 
 use super::Connect;
 
@@ -53,7 +52,7 @@ impl<'a> Collector<'a> {
         let tail_bytes = tail_bytes / (parts.len().max(1) as u64 * u64::from(ranks));
         let mut all = self.attempt(job, attempt.token, &parts, tail_bytes.clamp(MIN_TAIL_BYTES, MAX_TAIL_BYTES)).await;
         // The cluster has recorded one exit, which helps if that agent is unreachable.
-        let recorded = compat::split_rank(&attempt.text).map(|(rank, _)| rank).filter(|_| attempt.has_exit);
+        let recorded = if attempt.has_exit { attempt.deciding_rank } else { None };
         for rank in all.iter_mut().filter(|it| it.task.is_none()) {
             rank.exit = rank.exit.or(attempt.exit.filter(|_| recorded == Some(rank.rank)).map(exit));
             rank.oom_killed |= attempt.oom_killed_rank == Some(rank.rank);

@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use proto::v1::step_call::What;
 use proto::v1::{FromStep, StepCall, StepStart, ToStep};
-use vocabulary::compat::STALL_TIMEOUT;
+use vocabulary::log_notice::STALL_TIMEOUT;
 
 use crate::ipc::record::{self, PROC};
 use crate::shim::stdio::output::Log;

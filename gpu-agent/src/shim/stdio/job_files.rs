@@ -85,7 +85,7 @@ impl Sinks {
 fn opened(sink: &Sink, socket: &OwnedFd, what: &str) -> Result<OwnedFd, (PathBuf, io::Error)> {
     let pipe = create(sink).and_then(|file| hand_over(socket, &file, &sink.path));
     let pipe = pipe.map_err(|error| (sink.path.clone(), error))?;
-    let notice = format!("{}{}\n", vocabulary::compat::output_file_prefix(what), sink.path.display());
+    let notice = format!("{}{}\n", vocabulary::log_notice::output_file_prefix(what), sink.path.display());
     let _ = rustix::io::write(rustix::stdio::stderr(), notice.as_bytes());
     Ok(pipe)
 }

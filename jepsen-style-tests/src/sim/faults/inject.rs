@@ -233,7 +233,7 @@ impl World {
             Fault::WrongPlanner { for_ms } => self.planner_wrong_until = now + for_ms * 1_000,
             Fault::Drain { agent, evict_ms, .. } => {
                 let Some(node) = self.node_of(agent) else { return false };
-                let out = Some(NodeOut { reason: "maintenance".into(), evict_in_ms: Some(evict_ms) });
+                let out = Some(NodeOut { reason: "maintenance".into(), evict_in_ms: Some(evict_ms), cause: None });
                 self.wish_after(1, UserAction::Operate(Box::new(Command::NodeAdmin { node, out })));
             }
         }
@@ -340,7 +340,7 @@ impl World {
     pub(super) fn judge_gpu(&mut self, agent: usize, slot: u64, out: Option<&str>) -> bool {
         let uuid = parse_gpu_uuid(&self.nodes[agent].gpus[slot as usize % self.setup.gpus]);
         let Some((node, gpu)) = self.node_of(agent).zip(uuid) else { return false };
-        let command = Command::GpuAdmin { node, gpu, out: out.map(str::to_owned) };
+        let command = Command::GpuAdmin { node, gpu, out: out.map(str::to_owned), cause: None };
         self.wish_after(1, UserAction::Operate(Box::new(command)));
         true
     }

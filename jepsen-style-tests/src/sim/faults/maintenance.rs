@@ -78,7 +78,10 @@ impl World {
             return false;
         };
         // A real agent that shuts down takes its node out of service through a health report.
-        self.operate(Command::NodeAdmin { node, out: Some(NodeOut { reason: "maintenance".into(), evict_in_ms }) });
+        self.operate(Command::NodeAdmin {
+            node,
+            out: Some(NodeOut { reason: "maintenance".into(), evict_in_ms, cause: None }),
+        });
         self.nodes[agent].maintenance = Some(Maintenance { node, step });
         self.after(POLL_INTERVAL_US, Event::Maintenance { agent });
         true

@@ -154,7 +154,7 @@ impl World {
         let is_out = |gpu: &GpuUuid| node.gpus.iter().any(|known| known.uuid == *gpu && known.is_faulty());
         let gpus = sim_node.gpus.iter().filter_map(|uuid| parse_gpu_uuid(uuid)).filter(is_out);
         let resume = (node.admin != NodeAdmin::Ready).then_some(Command::NodeAdmin { node: id, out: None });
-        gpus.map(|gpu| Command::GpuAdmin { node: id, gpu, out: None }).chain(resume).collect()
+        gpus.map(|gpu| Command::GpuAdmin { node: id, gpu, out: None, cause: None }).chain(resume).collect()
     }
 
     fn nothing_runs(&self, agent: usize, token: u64) -> bool {

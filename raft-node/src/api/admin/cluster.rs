@@ -6,21 +6,20 @@ use std::ops::Bound;
 use proto::{error, reason, v1};
 use statemachine::auth::machine_keys::ShutOut;
 use statemachine::command::{Command, GpuHealthChange, NodeOut};
-use statemachine::nodes::fit::is_unfit;
 use statemachine::nodes::status::NodeStatus;
-use statemachine::record::{Alloc, Gpu, GpuHealth, Node, NodeAdmin, Versioned};
-use statemachine::{Cmd, LEVEL, MachineKey, NodeId, RELEASED, REMOVED, State, Token};
+use statemachine::record::{Alloc, Gpu, GpuCause, GpuHealth, Node, NodeAdmin, OutCause, Versioned};
+use statemachine::{Cmd, LEVEL, MachineKey, NodeId, RELEASED, State, Token};
 use tonic::{Request, Response, Status};
 use vocabulary::Cause;
 
 use super::change_log::Author;
+use crate::api::causes;
 use crate::api::jobs::planned_starts;
 use crate::api::nodes::health;
 use crate::api::nodes::status::{describe_missing_gpus, out_reason, view_missing_gpu};
 use crate::api::old_releases;
 use crate::api::{Api, enum_names, errors, requests};
 use crate::feature_level::LevelError;
-use crate::leader::agents::duplicate_agents::{is_renamed, renamed_to};
 use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
 use crate::leader::node_needs::{self, Inventory, Kind, Need, Survey};
 use crate::leader::{LeaderContext, fencing};
@@ -294,8 +293,9 @@ impl v1::cluster_server::Cluster for Api {
             self.commit_operator_change(&author, id, Command::RemoveNode { node }).await?;
             return Ok(Response::new(v1::SetNodeAdminReply {}));
         }
-        let out_reason = request.out_reason;
-        let out = (!out_reason.is_empty()).then_some(NodeOut { reason: out_reason, evict_in_ms });
+        let cause = self.replica.state().storable_cause(OutCause::Operator);
+        let reason = request.out_reason;
+        let out = if reason.is_empty() { None } else { Some(NodeOut { reason, evict_in_ms, cause }) };
         let releases = request.release_gpus && out.is_none();
         if out.is_none()
             && let Some(why) = still_unfit(&self.replica.state(), node)
@@ -332,15 +332,18 @@ impl v1::cluster_server::Cluster for Api {
             health::behind_release(state, last, slot)
         });
         let trouble = if out.is_none() { trouble } else { None };
-        self.operate_before(&author, id, Command::GpuAdmin { node, gpu, out }, trouble).await?;
+        let cause = if request.for_reset { GpuCause::Reset } else { GpuCause::Operator };
+        let cause = self.replica.state().storable_cause(cause);
+        self.operate_before(&author, id, Command::GpuAdmin { node, gpu, out, cause }, trouble).await?;
         Ok(Response::new(v1::SetGpuAdminReply {}))
     }
 }
 
 /// Why the node can take no work, if its agent took it out of service.
 fn still_unfit(state: &State, id: NodeId) -> Option<String> {
-    match &state.nodes.get(&id)?.value.admin {
-        NodeAdmin::Out { reason, .. } if is_unfit(reason) => Some(reason.clone()),
+    let admin = &state.nodes.get(&id)?.value.admin;
+    match admin {
+        NodeAdmin::Out { reason, .. } if admin.is_unfit() => Some(reason.clone()),
         _ => None,
     }
 }
@@ -357,6 +360,7 @@ fn gpu_recoveries(state: &State, id: NodeId) -> Vec<GpuHealthChange> {
         health: GpuHealth::Ok,
         xid: 0,
         reason: RELEASED.to_owned(),
+        cause: state.storable_cause(GpuCause::Released),
         end_lease: false,
     };
     slots.map(sound).collect()
@@ -493,6 +497,7 @@ impl Api {
         let heard_ms_ago =
             context.as_ref().and_then(|context| context.lease_tracker().heard_ms_ago(id, context.now_ms()));
         let remark = context.as_ref().filter(|_| !silent).map(|context| context.remarks.get(id)).unwrap_or_default();
+        let is_host_alive = context.as_ref().is_some_and(|context| context.rivals.is_host_alive(node));
         let conflict = context.map(|context| context.rivals.conflict_message(node)).unwrap_or_default();
         let status = node.status(silent);
         let (since_unix_ms, changed_by) = node.status_since(status).unwrap_or_default();
@@ -529,9 +534,12 @@ impl Api {
             changed_by: changed_by.to_owned(),
             missing_gpus: state.missing_gpus(node).map(view_missing_gpu).collect(),
             driver: node.driver.clone(),
+            out_cause: causes::out_cause(node).into(),
+            is_silent: silent,
+            is_host_alive,
             reason,
             drain_reason: Some(match &node.admin {
-                NodeAdmin::Out { reason, back_ms: 0, .. } if !is_unfit(reason) => reason.clone(),
+                NodeAdmin::Out { reason, back_ms: 0, .. } if !node.admin.is_unfit() => reason.clone(),
                 _ => String::new(),
             }),
             simulated: node.simulated,
@@ -593,7 +601,7 @@ pub(crate) fn hidden_nodes(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet
         let took_gpus = !old.gpus.is_empty() && old.gpus.iter().all(|gpu| gpu.health == GpuHealth::Gone);
         state.nodes_of_machine(old.machine_id).any(|(other, new)| {
             let is_newer = (new.registered_clock_ms, other) > (old.registered_clock_ms, *id);
-            is_newer && (took_gpus || is_renamed(old) || new.boot_id == old.boot_id)
+            is_newer && (took_gpus || old.admin.is_renamed() || new.boot_id == old.boot_id)
         })
     };
     left.into_iter().filter(has_moved).chain(removed.iter().copied()).collect()
@@ -605,19 +613,19 @@ pub(crate) fn renamed_nodes(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMa
         let old = &state.nodes.get(id)?.value;
         // The machine ID alone is not enough, since clones share it.
         let is_it = |(id, new): &&(NodeId, &Node)| {
-            let is_named = matches!(&old.admin, NodeAdmin::Out { reason, .. } if *reason == renamed_to(&new.name));
+            let is_named = matches!(old.admin.cause(), Some(OutCause::Renamed { to }) if to == new.name);
             let has_gpu = old.gpus.iter().any(|gpu| state.index.gpus.get(&gpu.uuid) == Some(id));
             is_named || has_gpu || new.boot_id == old.boot_id
         };
         let all: Vec<_> = state.nodes_of_machine(old.machine_id).filter(|(id, _)| !hidden.contains(id)).collect();
-        let only = all.first().filter(|_| all.len() == 1 && is_renamed(old));
+        let only = all.first().filter(|_| all.len() == 1 && old.admin.is_renamed());
         Some((*id, all.iter().find(is_it).or(only)?.0))
     };
     hidden.iter().filter_map(present).collect()
 }
 
 fn was_removed(node: &Node) -> bool {
-    node.admin.is_revoked() || matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason == REMOVED)
+    matches!(node.admin.cause(), Some(OutCause::Revoked | OutCause::Removed))
 }
 
 /// Nodes that an operator removed, even if they came back since.
@@ -662,11 +670,12 @@ fn view_gpu(state: &State, node: NodeId, slot: u8, gpu: &statemachine::record::G
     v1::Gpu {
         slot: u32::from(slot),
         uuid: enum_names::gpu_uuid(gpu),
-        r#type: crate::api::jobs::view::gpu_type(state, gpu.gpu_type),
+        r#type: crate::api::jobs::view::gpu_type_name(state, gpu.gpu_type),
         mem_mib: gpu.mem_mib,
         numa: u32::from(gpu.numa),
         health: gpu.health.name().to_owned(),
         reason: if gpu.health == GpuHealth::Ok { String::new() } else { gpu.reason.clone() },
+        cause: state.nodes.get(&node).map(|node| causes::gpu_cause(&node.value, gpu)).unwrap_or_default().into(),
         token,
         job_id,
         shares: holders.filter(|holder| holder.milli > 0).collect(),
@@ -712,7 +721,7 @@ mod tests {
     fn a_renamed_nodes_old_entry_stays_hidden_after_a_reboot() {
         let mut world = World::new();
         let (old, _) = world.register(new_node("old", 1, 0));
-        let out = NodeOut { reason: "RENAMED: it is called new now".into(), evict_in_ms: None };
+        let out = NodeOut { reason: "RENAMED: it is called new now".into(), evict_in_ms: None, cause: None };
         world.run(Command::NodeAdmin { node: old, out: Some(out) });
         world.register(RegisterNode { boot_id: [2; 16], ..new_node("new", 1, 0) });
         assert_eq!(hidden_nodes(&world.state, &[old].into()), [old].into());

@@ -233,7 +233,7 @@ fn tree(state: &State) -> Vec<v1::Tenant> {
 
 fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Option<&Balance>) -> v1::Tenant {
     let by_type = |counts: &BTreeMap<GpuTypeId, u32>| -> HashMap<String, u32> {
-        counts.iter().map(|(gpu_type, count)| (view::gpu_type(state, *gpu_type), *count)).collect()
+        counts.iter().map(|(gpu_type, count)| (view::gpu_type_name(state, *gpu_type), *count)).collect()
     };
     let policy = &tenant.policy;
     v1::Tenant {

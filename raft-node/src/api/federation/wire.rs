@@ -8,7 +8,7 @@ use statemachine::{JobId, Token};
 use tonic::Status;
 
 use crate::api::jobs::view;
-use crate::api::{enum_names, spec};
+use crate::api::{causes, enum_names, spec};
 use crate::leader::liveness::loan_expiry::LoanChallenge;
 
 /// Longer names, texts and paths are truncated.
@@ -176,7 +176,7 @@ fn news(news: GuestStatus) -> v1::GuestNews {
     let end = |end: End| v1::GuestEnd {
         outcome: end.outcome.map(enum_names::outcome).unwrap_or_default().to_owned(),
         is_by_attempt: end.is_by_attempt,
-        exit: end.exit.map(view::exit),
+        exit: end.exit.map(view::exit_view),
         cause: end.cause.map(EndCause::name).unwrap_or_default().to_owned(),
         at_ms: end.at_ms,
         why: end.why,
@@ -221,11 +221,11 @@ fn read_news(news: v1::GuestNews) -> Result<GuestStatus, Status> {
 fn tried(tried: RemoteAttempt) -> v1::GuestAttempt {
     let (nodes, gpus): (Vec<String>, Vec<Vec<u8>>) = tried.nodes.into_iter().unzip();
     let Consumption { peak_mib, cpu_ms, starved, gpus: used, oom_killed, .. } = tried.consumed;
-    let attempt = v1::Attempt {
+    let mut attempt = v1::Attempt {
         attempt: tried.attempt,
         token: tried.lease.0,
         verdict: tried.verdict.map(VerdictKind::name).unwrap_or_default().to_owned(),
-        exit: tried.exit.map(view::exit),
+        exit: tried.exit.map(view::exit_view),
         has_exit: tried.exit.is_some(),
         nodes,
         granted_clock_ms: tried.granted_ms,
@@ -241,6 +241,9 @@ fn tried(tried: RemoteAttempt) -> v1::GuestAttempt {
         oom_killed_rank: oom_killed.or(starved),
         ..Default::default()
     };
+    if let Some(cause) = tried.recorded_cause {
+        causes::set_verdict_cause(&mut attempt, cause);
+    }
     let slots = |slots: Vec<u8>| v1::DeviceNumbers { numbers: slots.into_iter().map(u32::from).collect() };
     v1::GuestAttempt { attempt: Some(attempt), gpus: gpus.into_iter().map(slots).collect() }
 }
@@ -280,6 +283,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
         exit: attempt.exit.map(read_exit),
         text: sanitize(&attempt.text),
         gpu_milli: attempt.gpu_milli,
+        recorded_cause: causes::read_verdict_cause(&attempt),
         consumed,
     }
 }

@@ -11,8 +11,7 @@ use scheduling::plan::Cache;
 use scheduling::{Forecast, Start};
 use statemachine::auth::rbac::abbreviate_names;
 use statemachine::command::{Command, PlacementPart, SubmitJob};
-use statemachine::jobs::idle::RECLAIMED;
-use statemachine::record::{AttemptRow, Job, Phase, StoredReply, VerdictKind};
+use statemachine::record::{AttemptRow, Job, Phase, StoredReply, VerdictCause, VerdictKind};
 use statemachine::{Cmd, Entry, JobId, NodeId, Outcome, Reply, State, TaskKey};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tonic::Status;
@@ -233,7 +232,7 @@ fn pulls(state: &State, reader: Option<&Person>, id: JobId) -> Option<String> {
     let job = &state.jobs.get(&id)?.value;
     let Phase::Leased { token } = state.tasks.get(&TaskKey::only(id))?.value.phase else { return None };
     let body = state.redacted(reader.map(Person::reader), (id, job), state.body(id), None).body;
-    view::pulling(state, &state.leases.get(&token)?.value, body.as_deref().map_or("", |body| &body.container.image))
+    view::pull_status(state, &state.leases.get(&token)?.value, body.as_deref().map_or("", |body| &body.container.image))
 }
 
 fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1::Why {
@@ -245,7 +244,8 @@ fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) ->
     let last = last_attempt(state, reader, JobId(about.job_id));
     let launch = last.as_ref().filter(|_| tries_again);
     let launch = launch.and_then(|last| Some((failed_launch(state, last)?, advice_after(last))));
-    let reclaimed = last.as_ref().filter(|last| last.text.starts_with(RECLAIMED)).and_then(|last| last.preemptor);
+    let reclaimed =
+        last.as_ref().filter(|last| last.verdict_cause() == VerdictCause::IdleReclaim).and_then(|last| last.preemptor);
     // Explain why the job was requeued.
     let sent_back = last.filter(|last| last.verdict == VerdictKind::Preempted || last.verdict.is_of_machine());
     let sent_back = sent_back.map(|last| {
@@ -270,7 +270,7 @@ fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) ->
                 ),
                 format!("ares release {0} queues it again; ares cancel {0} ends it", about.job_id),
             ),
-            None => (why.reason.to_string(), why.reason.advice().to_owned()),
+            None => (why.reason.to_string(), advice_for(&why.reason)),
         },
     };
     v1::Why {
@@ -289,6 +289,14 @@ fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) ->
             .chain(why.assumes)
             .collect(),
         ..about
+    }
+}
+
+/// The advice for a dependency ends with a command, which needs the ID of the awaited job.
+fn advice_for(reason: &Reason) -> String {
+    match reason {
+        Reason::Dependency { first: (_, job), .. } | Reason::Server { job, .. } => format!("{} {job}", reason.advice()),
+        _ => reason.advice().to_owned(),
     }
 }
 

@@ -126,7 +126,7 @@ impl Api {
                 }
                 if list.has(*id) {
                     let body = state.body(*id).filter(|_| !list.brief);
-                    jobs.extend(view::live_with(state, reader, (*id, body), reasons, &self.tables));
+                    jobs.extend(view::live_job_with_body(state, reader, *id, body, reasons, &self.tables));
                 }
             }
             ids.len()
@@ -203,7 +203,7 @@ impl Api {
                         None if list.brief => Body::default(),
                         None => image.body_of(state, row)?,
                     };
-                    jobs.push(view::archived(state, reader, row, &body));
+                    jobs.push(view::archived_job(state, reader, row, &body));
                     of_array = Some((array, body));
                 }
                 last.map_or(Cursor::End, |key| Cursor::Archived(Some(key)))

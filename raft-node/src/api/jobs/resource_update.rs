@@ -120,7 +120,7 @@ pub(super) fn check_resize(id: JobId, body: &Body, old: Layout, new: Layout) -> 
 /// A job's environment. Variables in which `sbatch` recorded the resource request are refreshed after an update.
 pub(crate) fn variables(state: &State, job: &Job, body: &Body) -> HashMap<String, String> {
     let mut env: HashMap<String, String> = body.env.clone().into_iter().collect();
-    env.extend(job.origin().map(|origin| ("ARES_HOME_JOB".to_owned(), super::view::home(origin))));
+    env.extend(job.origin().map(|origin| ("ARES_HOME_JOB".to_owned(), super::view::name_at_home(origin))));
     let is_changed = job.changed().is_some() || state.array_of(job).is_some_and(|array| array.changed().is_some());
     if is_changed && body.attached.as_ref().is_some_and(|attached| attached.slurm) {
         let types: Vec<&str> = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id)).collect();

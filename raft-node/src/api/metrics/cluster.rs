@@ -134,8 +134,8 @@ fn unhealthy_word(gpu: &Gpu, state: GpuState) -> Option<&'static str> {
 fn disk_faults(state: &State) -> Vec<([String; 2], f64)> {
     let mut series = Vec::new();
     for (_, node) in state.nodes.iter() {
-        if let Some(reason) = node.value.admin.reason()
-            && let Some(fault) = DISK_FAULTS.into_iter().find(|fault| reason.starts_with(fault))
+        if let Some(fault) = node.value.admin.unfit_code()
+            && DISK_FAULTS.contains(&fault)
         {
             series.push(([node.value.name.clone(), fault.to_owned()], 1.0));
         }

@@ -6,8 +6,7 @@
 
 use proto::v1;
 use statemachine::command::{Command, GpuHealthChange, NodeOut};
-use statemachine::nodes::fit::is_unfit;
-use statemachine::record::{Gpu, GpuHealth, Node, NodeAdmin};
+use statemachine::record::{Gpu, GpuCause, GpuHealth, Node, NodeAdmin, OutCause};
 use statemachine::{NodeId, State, clip};
 use tonic::Status;
 
@@ -17,6 +16,8 @@ use crate::api::requests::{FieldErrors, health};
 
 /// Longest reason of a GPU, in characters.
 const MAX_REASON_CHARS: usize = 256;
+/// `ReportHealthRequest::unfit` of a node that can take work.
+const FIT: &str = "OK";
 
 /// The report's node, unless its agent has registered again.
 fn machine<'a>(state: &'a State, report: &v1::ReportHealthRequest) -> Option<&'a Node> {
@@ -26,32 +27,40 @@ fn machine<'a>(state: &'a State, report: &v1::ReportHealthRequest) -> Option<&'a
 /// Takes a node out of service while its agent reports that it can take no new work, and returns it afterwards. An
 /// operator's decision stands; a timed break after failed launches does not, since the agent knows better.
 pub fn fitness(state: &State, report: &v1::ReportHealthRequest) -> Option<Command> {
-    fitness_after(&machine(state, report)?.admin, report)
+    fitness_after(state, &machine(state, report)?.admin, report)
 }
 
-fn fitness_after(admin: &NodeAdmin, report: &v1::ReportHealthRequest) -> Option<Command> {
+/// Whether the agent reports that its node can take no new work.
+pub(crate) fn is_unfit(report: &v1::ReportHealthRequest) -> bool {
+    !report.unfit.is_empty() && report.unfit != FIT
+}
+
+fn fitness_after(state: &State, admin: &NodeAdmin, report: &v1::ReportHealthRequest) -> Option<Command> {
+    let node = NodeId(report.node_id);
+    if report.unfit == FIT && admin.is_unfit() {
+        return Some(Command::NodeAdmin { node, out: None });
+    }
     let is_news = match admin {
         NodeAdmin::Ready => true,
-        NodeAdmin::Out { reason, back_ms, .. } => *back_ms > 0 || is_unfit(reason) && *reason != clip(&report.unfit),
+        NodeAdmin::Out { reason, back_ms, .. } => *back_ms > 0 || admin.is_unfit() && *reason != clip(&report.unfit),
     };
-    let out = match (report.unfit.as_str(), admin) {
-        (unfit, _) if is_news && is_unfit(unfit) => Some(NodeOut { reason: unfit.to_owned(), evict_in_ms: None }),
-        ("OK", NodeAdmin::Out { reason, .. }) if is_unfit(reason) => None,
-        _ => return None,
-    };
-    Some(Command::NodeAdmin { node: NodeId(report.node_id), out })
+    if !is_news || !is_unfit(report) {
+        return None;
+    }
+    let out = NodeOut { reason: report.unfit.clone(), evict_in_ms: None, cause: state.storable_cause(OutCause::Agent) };
+    Some(Command::NodeAdmin { node, out: Some(out) })
 }
 
 /// The command that must follow an operator's resuming a node, if its agent still reports it as unfit.
 pub(crate) fn behind_resume(state: &State, last: &v1::ReportHealthRequest) -> Option<Command> {
-    machine(state, last).and_then(|_| fitness_after(&NodeAdmin::Ready, last))
+    machine(state, last).and_then(|_| fitness_after(state, &NodeAdmin::Ready, last))
 }
 
 /// The command that must follow an operator's release of a GPU, if it still has a transient condition.
 pub(crate) fn behind_release(state: &State, last: &v1::ReportHealthRequest, slot: usize) -> Option<Command> {
     let gpus = &machine(state, last)?.gpus;
     gpus.get(slot).filter(|gpu| gpu.is_present())?;
-    let troubles = changes(gpus, last, &last.troubles.as_ref()?.gpus, &mut FieldErrors::default());
+    let troubles = changes(state, gpus, last, &last.troubles.as_ref()?.gpus, &mut FieldErrors::default());
     troubles.into_iter().find(|trouble| usize::from(trouble.slot) == slot).map(Command::GpuHealth)
 }
 
@@ -61,8 +70,8 @@ pub fn of_gpus(state: &State, report: &v1::ReportHealthRequest) -> Result<Vec<Co
     let node = state.nodes.get(&NodeId(report.node_id)).map(|node| &node.value);
     let mut gpus = node.map(|node| node.gpus.clone()).unwrap_or_default();
     let mut fields = FieldErrors::default();
-    let facts = changes(&gpus, report, &report.facts, &mut fields);
-    let troubles = report.troubles.as_ref().map(|troubles| changes(&gpus, report, &troubles.gpus, &mut fields));
+    let facts = changes(state, &gpus, report, &report.facts, &mut fields);
+    let troubles = report.troubles.as_ref().map(|troubles| changes(state, &gpus, report, &troubles.gpus, &mut fields));
     fields.done(())?;
     let Some(node) = machine(state, report) else {
         // Let the state machine reject these with the proper error.
@@ -100,6 +109,7 @@ fn append_masked_faults(node: &Node, report: &v1::ReportHealthRequest, facts: &[
             node: NodeId(report.node_id),
             gpu: gpu.uuid,
             out: Some(reason),
+            cause: node.withheld_causes.get(&gpu.uuid).copied(),
         })
     };
     (0..).zip(&node.gpus).filter_map(added).collect()
@@ -113,10 +123,20 @@ pub(super) fn without_fault(state: &State, report: &v1::ReportHealthRequest) -> 
 
 fn sound(report: &v1::ReportHealthRequest, slot: u8) -> GpuHealthChange {
     let (node, epoch) = (NodeId(report.node_id), report.epoch);
-    GpuHealthChange { node, epoch, slot, health: GpuHealth::Ok, xid: 0, reason: String::new(), end_lease: false }
+    GpuHealthChange {
+        node,
+        epoch,
+        slot,
+        health: GpuHealth::Ok,
+        xid: 0,
+        reason: String::new(),
+        end_lease: false,
+        cause: None,
+    }
 }
 
 fn changes(
+    state: &State,
     gpus: &[Gpu],
     report: &v1::ReportHealthRequest,
     facts: &[v1::GpuHealthFact],
@@ -134,6 +154,7 @@ fn changes(
             xid: fields.narrow("facts.xid", fact.xid, 65_535),
             reason: clip(&fact.reason.chars().take(MAX_REASON_CHARS).collect::<String>()),
             end_lease: fact.end_lease,
+            cause: state.storable_cause(if fact.xid == 0 { GpuCause::Agent } else { GpuCause::Xid }),
         }
     };
     facts.iter().map(change).collect()
@@ -144,7 +165,7 @@ fn apply_change(node: &Node, gpus: &mut [Gpu], change: GpuHealthChange) -> Optio
     let Some(gpu) = gpus.get_mut(usize::from(change.slot)) else { return Some(change) };
     let reported = changed(gpu, &change);
     if severity(&reported) >= severity(gpu) || !gpu.is_present() {
-        let is_news = reported != *gpu;
+        let is_news = reported.health != gpu.health || reported.xid != gpu.xid || reported.reason != gpu.reason;
         *gpu = reported;
         return (is_news || change.end_lease).then_some(change);
     }
@@ -152,12 +173,20 @@ fn apply_change(node: &Node, gpus: &mut [Gpu], change: GpuHealthChange) -> Optio
         // The state machine preserves the operator's override.
         return change.end_lease.then_some(change);
     }
-    let (health, xid, reason) = (gpu.health, gpu.xid, gpu.reason.clone());
-    change.end_lease.then_some(GpuHealthChange { health, xid, reason, ..change })
+    if !change.end_lease {
+        return None;
+    }
+    Some(GpuHealthChange {
+        health: gpu.health,
+        xid: gpu.xid,
+        reason: gpu.reason.clone(),
+        cause: gpu.recorded_cause,
+        ..change
+    })
 }
 
 fn changed(gpu: &Gpu, change: &GpuHealthChange) -> Gpu {
-    Gpu { health: change.health, xid: change.xid, reason: change.reason.clone(), ..*gpu }
+    Gpu { health: change.health, xid: change.xid, reason: change.reason.clone(), recorded_cause: change.cause, ..*gpu }
 }
 
 /// A GPU's health is replaced only by one that is at least as severe.

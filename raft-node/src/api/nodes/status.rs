@@ -3,12 +3,11 @@
 use proto::v1;
 use statemachine::State;
 use statemachine::record::{MissingGpu, Node};
-use vocabulary::compat::AGENT_SILENT;
 
 /// Why the node is out of service, if it is.
 pub(crate) fn out_reason(node: &Node, is_silent: bool) -> Option<String> {
     let reason = node.admin.reason()?;
-    Some(if is_silent { format!("{reason}; {AGENT_SILENT}") } else { reason.to_owned() })
+    Some(if is_silent { format!("{reason}; its agent is silent") } else { reason.to_owned() })
 }
 
 pub(crate) fn describe_missing_gpus(state: &State, node: &Node) -> Option<String> {

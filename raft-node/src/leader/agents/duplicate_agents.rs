@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, Identity, error, names, reason, v1};
 use statemachine::command::{Command, LaunchFault, NodeOut, PartReport, RegisterNode, Report, ReportItem};
-use statemachine::nodes::fit::{HOST_IS_ALIVE, RENAMED};
-use statemachine::record::{Gpu, Node, NodeAdmin, PartState};
+use statemachine::record::{Gpu, Node, NodeAdmin, OutCause, PartState, renamed_reason};
 use statemachine::{GpuUuid, NodeId, State, Token};
 use tonic::Status;
 use trust::Tls;
@@ -124,6 +123,11 @@ impl DuplicateAgents {
         self.map().remove(name);
     }
 
+    /// Whether another agent waits on the node's host for this one's jobs to end.
+    pub fn is_host_alive(&self, node: &Node) -> bool {
+        self.map().get(&node.name).is_some_and(|rival| rival.waits_there && rival.tried.elapsed() < CONFLICT_TTL)
+    }
+
     /// The text that operators see about a conflict over this node's name; empty without one.
     pub fn conflict_message(&self, node: &Node) -> String {
         let mut map = self.map();
@@ -131,7 +135,7 @@ impl DuplicateAgents {
         match map.get(&node.name).filter(|rival| rival.tried.elapsed() < CONFLICT_TTL) {
             Some(DuplicateAgent { address, waits_there: true, .. }) => {
                 format!(
-                    "{HOST_IS_ALIVE}: an agent with another directory, at {address}, is waiting for this one's jobs to end"
+                    "its machine lives: an agent with another directory, at {address}, is waiting for this one's jobs to end"
                 )
             }
             Some(DuplicateAgent { address, .. }) if *address != node.address => {
@@ -179,7 +183,8 @@ pub async fn admit(
     // The newer agent listens at the older one's address, so the older one can't.
     let found = if older.address == newer.address { ProbeResult::Closed } else { probe(&older.address, tls).await };
     // The agent at a renamed node's address now has another name, so it does not conflict.
-    let judged = if is_renamed(older) { RegistrationDecision::Takes } else { judge(older, newer, instance, &found) };
+    let judged =
+        if older.admin.is_renamed() { RegistrationDecision::Takes } else { judge(older, newer, instance, &found) };
     let ruling = if judged == RegistrationDecision::Takes && is_anew { RegistrationDecision::Waits } else { judged };
     let (name, theirs, ours) = (&older.name, &older.address, &newer.address);
     match ruling {
@@ -280,29 +285,19 @@ pub async fn retire_renamed_node(
     leave(state, (id, older), newer)
 }
 
-/// The out-of-service reason for a node whose machine was renamed to `name`.
-pub(crate) fn renamed_to(name: &str) -> String {
-    format!("{RENAMED}: it is called {name} now")
-}
-
-/// Whether this node was retired because its machine was renamed.
-pub(crate) fn is_renamed(node: &Node) -> bool {
-    matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason.starts_with(RENAMED))
-}
-
 /// The node of the same machine and boot under another name.
 fn former<'a>(state: &'a State, newer: &RegisterNode) -> Option<(NodeId, &'a Node)> {
     // It is not a rename if the machine already has the name, or if another machine runs jobs under it.
     let stays = |(id, node): (NodeId, &Node)| {
         let is_own = node.machine_id == newer.machine_id;
-        !is_renamed(node) && (is_own || state.allocs.get(&id).is_some_and(|alloc| !alloc.leases.is_empty()))
+        !node.admin.is_renamed() && (is_own || state.allocs.get(&id).is_some_and(|alloc| !alloc.leases.is_empty()))
     };
     if known(state, &newer.name).is_some_and(stays) {
         return None;
     }
     let is_itself = |node: &Node| node.boot_id == newer.boot_id && node.key == newer.key;
     let others = state.nodes_of_machine(newer.machine_id);
-    let others = others.filter(|(_, node)| node.name != newer.name && is_itself(node) && !is_renamed(node));
+    let others = others.filter(|(_, node)| node.name != newer.name && is_itself(node) && !node.admin.is_renamed());
     others.max_by_key(|(id, node)| (node.registered_clock_ms, *id))
 }
 
@@ -312,7 +307,8 @@ fn leave(state: &State, (id, older): (NodeId, &Node), newer: &RegisterNode) -> V
     let why = format!("it is called {} now", newer.name);
     let mut commands = Vec::new();
     if older.admin == NodeAdmin::Ready {
-        let out = Some(NodeOut { reason: renamed_to(&newer.name), evict_in_ms: None });
+        let cause = state.storable_cause(OutCause::Renamed { to: newer.name.clone() });
+        let out = Some(NodeOut { reason: renamed_reason(&newer.name), evict_in_ms: None, cause });
         commands.push(Command::NodeAdmin { node: id, out });
     }
     let is_held = |token: &Token| {
@@ -418,7 +414,7 @@ mod tests {
         // The agent's directory was moved, and its port is the same.
         let moved = RegisterNode { machine_id: [9; 16], ..first.clone() };
         assert!(rivals.note(&older, &moved, true) && !rivals.note(&older, &moved, true), "the log has it once");
-        assert!(rivals.conflict_message(&older).starts_with(HOST_IS_ALIVE), "{}", rivals.conflict_message(&older));
+        assert!(rivals.is_host_alive(&older) && !rivals.conflict_message(&older).is_empty());
         let clone = RegisterNode { boot_id: [9; 16], address: "10.0.0.2:9".into(), ..first };
         for waits in [true, false] {
             rivals.note(&older, &clone, waits);
@@ -443,7 +439,7 @@ mod tests {
         let replaced = RegisterNode { machine_id: [9; 16], ..first.clone() };
         let removed = RegisterNode { name: "n2".into(), ..first };
         for lost in [replaced, removed] {
-            assert!(check_own(&world.state, &lost).is_err_and(|refused| refused.code() == Code::AlreadyExists));
+            assert!(check_own(&world.state, &lost).is_err_and(|refused| refused.code() == tonic::Code::AlreadyExists));
         }
     }
 
@@ -462,7 +458,7 @@ mod tests {
             assert!(matches!(world.run(command), Outcome::Done(_)));
         }
         world.register(of("n2", 1));
-        assert!(is_renamed(&world.state.nodes.get(&id).unwrap().value), "the other one may have this name");
+        assert!(world.state.nodes.get(&id).unwrap().value.admin.is_renamed(), "the other one may have this name");
         assert!(former(&world.state, &of("n1", 2)).is_none(), "its own former one is taken");
         assert_eq!(world.register(of("n1", 2)).0, id);
     }

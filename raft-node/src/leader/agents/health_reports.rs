@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use proto::v1::ReportHealthRequest;
 use statemachine::NodeId;
-use statemachine::nodes::fit::is_unfit;
+
+use crate::api::nodes::health::is_unfit;
 
 #[derive(Default)]
 pub struct HealthReports(Mutex<BTreeMap<NodeId, ReportHealthRequest>>);
@@ -15,7 +16,7 @@ impl HealthReports {
     pub fn record(&self, report: &ReportHealthRequest) {
         let node = NodeId(report.node_id);
         let has_gpu_trouble = report.troubles.as_ref().is_some_and(|troubles| !troubles.gpus.is_empty());
-        if has_gpu_trouble || is_unfit(&report.unfit) {
+        if has_gpu_trouble || is_unfit(report) {
             self.map().insert(node, ReportHealthRequest { facts: Vec::new(), ..report.clone() });
         } else {
             self.map().remove(&node);

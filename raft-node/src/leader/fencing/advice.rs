@@ -1,18 +1,14 @@
 //! What `ares why` and `ares nodes` say about attempts that may need an operator to end them.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use statemachine::apply::FENCING_ACTOR;
 use statemachine::record::{FenceStatus, NodeAdmin, PartState, Phase, RestoreHold};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use super::policy::{CALL_TIMEOUT_MS, Refusal, is_unlisted};
-use super::{FAILED, STARTED};
 
-/// How far back [`recent_failures`] looks. A failed call is repeated for as long as the node is silent.
+/// How far back [`recent_failure_time`] looks. A failed call is repeated for as long as the node is silent.
 const RECENT_MS: i64 = 3 * CALL_TIMEOUT_MS as i64;
-const RECENT_AUDIT_ENTRIES: u64 = 1_000;
 
 /// `suspended`: why the leader does not fence a node. The fence program's errors are only for operators.
 pub fn for_job(
@@ -21,41 +17,68 @@ pub fn for_job(
     silent: &BTreeSet<NodeId>,
     suspended: &BTreeMap<NodeId, String>,
 ) -> Vec<String> {
-    let lease = match state.tasks.get(&TaskKey::only(id)).map(|task| &task.value.phase) {
-        Some(Phase::Leased { token }) => state.leases.get(token).map(|lease| (*token, &lease.value)),
-        _ => None,
-    };
-    let parts = lease.into_iter().flat_map(|(token, lease)| {
-        lease.parts.iter().filter(|part| part.state != PartState::Released).map(move |part| (part.node, Some(token)))
-    });
-    let has_orphan =
-        |node: &&NodeId| state.allocs.get(*node).is_some_and(|it| it.orphans.iter().any(|it| it.job == id));
-    let failures = LazyCell::new(|| recent_failures(state));
     let mut notes = Vec::new();
-    for (node, token) in parts.chain(silent.iter().filter(has_orphan).map(|node| (*node, None))) {
-        let (name, is_silent) = (state.node_name(node), silent.contains(&node));
-        let unlisted = token.and_then(|token| unlisted_note(state, node, token));
-        let is_out = state.nodes.get(&node).is_some_and(|node| node.value.admin != NodeAdmin::Ready);
-        let obstacle = if let Some(reason) = suspended.get(&node).filter(|_| is_silent || unlisted.is_some()) {
-            Some(format!("fencing of node {name} is suspended: {reason}"))
-        } else if (is_silent || unlisted.is_some())
-            && let Some(time) = failures.get(name)
-        {
-            Some(format!("fencing of node {name} failed at {time} (ares audit shows the error)"))
-        } else {
-            // Clients warn of the attempts on a node in the state SILENT themselves.
-            (is_silent && (is_out || token.is_none())).then(|| format!("{name} is silent, and may still run the job"))
-        };
-        notes.extend(obstacle.map(|text| match is_silent {
-            true => format!("{text}. If the node is off, run ares node confirm-dead {name}"),
-            false => text,
-        }));
-        notes.extend(unlisted);
+    if let Some(task) = state.tasks.get(&TaskKey::only(id))
+        && let Phase::Leased { token } = task.value.phase
+        && let Some(lease) = state.leases.get(&token)
+    {
+        for part in lease.value.parts.iter().filter(|part| part.state != PartState::Released) {
+            notes.extend(part_notes(state, part.node, token, silent.contains(&part.node), suspended));
+        }
+    }
+    for node in silent {
+        if state.allocs.get(node).is_some_and(|alloc| alloc.orphans.iter().any(|orphan| orphan.job == id)) {
+            notes.push(silence_note(state, *node, fencing_obstacle(state, *node, suspended)));
+        }
     }
     // The operator's confirmation covers the nodes that were added since the backup.
-    if state.meta.restore_hold != RestoreHold::None {
-        return notes;
+    if state.meta.restore_hold == RestoreHold::None {
+        notes.extend(restore_notes(state, id, silent));
     }
+    notes
+}
+
+fn part_notes(
+    state: &State,
+    node: NodeId,
+    token: Token,
+    is_silent: bool,
+    suspended: &BTreeMap<NodeId, String>,
+) -> Vec<String> {
+    let mut notes = Vec::new();
+    let unlisted = unlisted_note(state, node, token);
+    let obstacle = fencing_obstacle(state, node, suspended);
+    if is_silent {
+        // Clients warn of the attempts on a node in the state SILENT themselves.
+        let is_out = state.nodes.get(&node).is_some_and(|node| node.value.admin != NodeAdmin::Ready);
+        if is_out || obstacle.is_some() {
+            notes.push(silence_note(state, node, obstacle));
+        }
+    } else if unlisted.is_some() {
+        notes.extend(obstacle);
+    }
+    notes.extend(unlisted);
+    notes
+}
+
+/// Why fencing has not ended the node's attempts, if there is a reason.
+fn fencing_obstacle(state: &State, node: NodeId, suspended: &BTreeMap<NodeId, String>) -> Option<String> {
+    let name = state.node_name(node);
+    if let Some(reason) = suspended.get(&node) {
+        return Some(format!("fencing of node {name} is suspended: {reason}"));
+    }
+    let time = recent_failure_time(state, node)?;
+    Some(format!("fencing of node {name} failed at {time} (ares audit shows the error)"))
+}
+
+fn silence_note(state: &State, node: NodeId, obstacle: Option<String>) -> String {
+    let name = state.node_name(node);
+    let situation = obstacle.unwrap_or_else(|| format!("{name} is silent, and may still run the job"));
+    format!("{situation}. If the node is off, run ares node confirm-dead {name}")
+}
+
+fn restore_notes(state: &State, id: JobId, silent: &BTreeSet<NodeId>) -> Vec<String> {
+    let mut notes = Vec::new();
     if state.may_have_unadopted_attempt(id) && state.awaited_nodes().any(|node| silent.contains(&node)) {
         notes.push(
             "a node that has not reported may know of extended leases. Before you confirm it dead or remove it, make \
@@ -75,16 +98,27 @@ pub fn for_job(
 }
 
 pub fn for_node(state: &State, id: NodeId, suspended: Option<&String>) -> Vec<String> {
-    let survivor = state.nodes.get(&id).filter(|node| node.value.fence_status == FenceStatus::Survived);
-    let reason = survivor.map(|node| Refusal::Untrusted(node.value.name.clone()).to_string()).or(suspended.cloned());
-    let mut tokens = state.allocs.get(&id).into_iter().flat_map(|alloc| &alloc.leases);
-    let unlisted = tokens.find_map(|token| unlisted_note(state, id, *token));
-    reason.map(|reason| format!("fencing is suspended: {reason}")).into_iter().chain(unlisted).collect()
+    let mut notes = Vec::new();
+    if let Some(node) = state.nodes.get(&id)
+        && node.value.fence_status == FenceStatus::Survived
+    {
+        notes.push(format!("fencing is suspended: {}", Refusal::Untrusted(node.value.name.clone())));
+    } else if let Some(reason) = suspended {
+        notes.push(format!("fencing is suspended: {reason}"));
+    }
+    if let Some(alloc) = state.allocs.get(&id) {
+        notes.extend(alloc.leases.iter().find_map(|token| unlisted_note(state, id, *token)));
+    }
+    notes
 }
 
 fn unlisted_note(state: &State, node: NodeId, token: Token) -> Option<String> {
-    let lease = state.leases.get(&token).filter(|lease| is_unlisted(state, &lease.value, node))?;
-    let (name, job) = (state.node_name(node), lease.value.task.job);
+    let lease = &state.leases.get(&token)?.value;
+    if !is_unlisted(state, lease, node) {
+        return None;
+    }
+    let name = state.node_name(node);
+    let job = lease.task.job;
     Some(format!(
         "the agent of {name} cannot confirm that job {job} has stopped: reboot the node, or make sure that none of the \
          job's processes is left and run ares node confirm-dead {name} --token {}",
@@ -92,17 +126,11 @@ fn unlisted_note(state: &State, node: NodeId, token: Token) -> Option<String> {
     ))
 }
 
-/// The nodes whose latest fencing call failed, by name, with the time of the failure.
-fn recent_failures(state: &State) -> BTreeMap<String, String> {
-    let since = statemachine::text::utc(state.meta.wall_ms - RECENT_MS);
-    let entries = state.audit_entries(state.last_audit_number().saturating_sub(RECENT_AUDIT_ENTRIES), &since);
-    let mut failures = BTreeMap::new();
-    for (entry, _) in entries.filter(|(entry, _)| entry.user == FENCING_ACTOR && entry.change != STARTED) {
-        match vocabulary::compat::audited_node(&entry.subject) {
-            Some(node) if entry.change.starts_with(FAILED) => failures.insert(node.to_owned(), entry.time),
-            Some(node) => failures.remove(node),
-            None => None,
-        };
+/// The time at which the node's latest fencing call failed, if that is recent.
+fn recent_failure_time(state: &State, node: NodeId) -> Option<String> {
+    let failed_ms = state.nodes.get(&node)?.value.fence_failed_wall_ms?;
+    if failed_ms < state.meta.wall_ms - RECENT_MS {
+        return None;
     }
-    failures
+    Some(statemachine::text::utc(failed_ms))
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::client::Jitter;
-use statemachine::record::{FenceStatus, Lease, Node, NodeAdmin, Part, PartState};
+use statemachine::record::{FenceStatus, Lease, NodeAdmin, PartState};
 use statemachine::settings::UNLIMITED_LEASE_TTL_MS;
 use statemachine::{NodeId, State, Token};
 
@@ -74,27 +74,30 @@ impl Policy {
         let after_ms = after_ms.saturating_add(jitter_allowance_ms(state));
         self.last_call_ms.retain(|_, at_ms| now_ms < *at_ms + WINDOW_MS);
         let silent_nodes = lease_tracker.silent_nodes(state, now_ms);
-        let silence_ms = |node: &NodeId| lease_tracker.heard_ms_ago(*node, now_ms);
-        // An idle node holds up no job. After a restore, an agent may just not know the new address.
-        let is_busy = |node: &NodeId| {
-            has_attempts(state, *node) && state.nodes.get(node).is_some_and(|node| node.value.has_registered())
-        };
-        let is_recent =
-            |node: &NodeId| silence_ms(node).is_some_and(|ms| ms < WINDOW_MS) && !self.last_call_ms.contains_key(node);
-        let failed = silent_nodes.iter().filter(|node| is_busy(node) || is_recent(node)).count();
         let limit = (state.nodes.len() / LIMIT_DIVISOR).max(MIN_LIMIT);
-        let is_isolated = failed > limit.min(state.nodes.len() - silent_nodes.len());
-        if now_ms - std::mem::replace(&mut self.last_round_ms, now_ms) > HEARTBEAT_TIMEOUT_MS || is_isolated {
+        let failed =
+            silent_nodes.iter().filter(|node| self.counts_as_failed(state, lease_tracker, **node, now_ms)).count();
+        let responding = state.nodes.len() - silent_nodes.len();
+        let is_isolated = failed > limit.min(responding);
+        let was_frozen = now_ms - self.last_round_ms > HEARTBEAT_TIMEOUT_MS;
+        self.last_round_ms = now_ms;
+        if was_frozen || is_isolated {
             self.trusted_since_ms = now_ms;
         }
-        let stranded = state.allocs.iter().filter(|(node, alloc)| {
-            !silent_nodes.contains(node) && alloc.leases.iter().any(|token| is_stranded(state, *token, **node))
-        });
-        self.stranded_since_ms =
-            stranded.map(|(node, _)| (*node, self.stranded_since_ms.get(node).copied().unwrap_or(now_ms))).collect();
-        let silent = silent_nodes.iter().filter(|node| is_busy(node) && silence_ms(node).unwrap_or(now_ms) >= after_ms);
-        let stranded = self.stranded_since_ms.iter().filter(|(_, since_ms)| now_ms - **since_ms >= after_ms);
-        let due: Vec<NodeId> = silent.chain(stranded.map(|(node, _)| node)).copied().collect();
+        self.track_stranded_nodes(state, &silent_nodes, now_ms);
+
+        let mut due = Vec::new();
+        for node in &silent_nodes {
+            let silence_ms = lease_tracker.heard_ms_ago(*node, now_ms).unwrap_or(now_ms);
+            if holds_up_jobs(state, *node) && silence_ms >= after_ms {
+                due.push(*node);
+            }
+        }
+        for (node, since_ms) in &self.stranded_since_ms {
+            if now_ms - since_ms >= after_ms {
+                due.push(*node);
+            }
+        }
 
         let mut decision = Decision { fence: Vec::new(), survivors: survivors(state, lease_tracker, quorum, now_ms) };
         let recorded = state.nodes.iter().find(|(_, node)| node.value.fence_status == FenceStatus::Survived);
@@ -102,12 +105,16 @@ impl Policy {
         self.suspended.clear();
         for node in due {
             let last_ms = self.last_call_ms.get(&node).copied();
-            let allowed = match survivor {
-                Some(survivor) => Err(Refusal::Untrusted(state.node_name(survivor).to_owned())),
-                None if is_isolated => Err(Refusal::MassSilence),
-                None if last_ms.is_none() && self.last_call_ms.len() >= limit => Err(Refusal::RateLimit),
-                None if !silent_nodes.contains(&node) && !has_only_unlisted(state, node) => Err(Refusal::InUse),
-                None => self.check_call(state, quorum, node, now_ms),
+            let allowed = if let Some(survivor) = survivor {
+                Err(Refusal::Untrusted(state.node_name(survivor).to_owned()))
+            } else if is_isolated {
+                Err(Refusal::MassSilence)
+            } else if last_ms.is_none() && self.last_call_ms.len() >= limit {
+                Err(Refusal::RateLimit)
+            } else if !silent_nodes.contains(&node) && !has_only_unlisted(state, node) {
+                Err(Refusal::InUse)
+            } else {
+                self.check_call(state, quorum, node, now_ms)
             };
             if let Err(refusal) = allowed {
                 self.suspended.insert(node, refusal);
@@ -119,6 +126,21 @@ impl Policy {
             }
         }
         decision
+    }
+
+    /// Whether a silent node is a sign of a network fault. An idle one is only if it fell silent recently, and not by fencing.
+    fn counts_as_failed(&self, state: &State, lease_tracker: &LeaseTracker, node: NodeId, now_ms: u64) -> bool {
+        let is_recent = lease_tracker.heard_ms_ago(node, now_ms).is_some_and(|ms| ms < WINDOW_MS);
+        holds_up_jobs(state, node) || is_recent && !self.last_call_ms.contains_key(&node)
+    }
+
+    fn track_stranded_nodes(&mut self, state: &State, silent_nodes: &BTreeSet<NodeId>, now_ms: u64) {
+        let known = std::mem::take(&mut self.stranded_since_ms);
+        for (node, alloc) in state.allocs.iter() {
+            if !silent_nodes.contains(node) && alloc.leases.iter().any(|token| is_stranded(state, *token, *node)) {
+                self.stranded_since_ms.insert(*node, known.get(node).copied().unwrap_or(now_ms));
+            }
+        }
     }
 
     /// The nodes that the last decision found due, and did not allow to be fenced.
@@ -135,8 +157,10 @@ impl Policy {
         id: NodeId,
         now_ms: u64,
     ) -> Result<(), Refusal> {
-        let responding = state.nodes.get(&id).filter(|_| !lease_tracker.unusable(state, now_ms).contains(&id));
-        let node = &responding.ok_or(Refusal::AlreadySilent)?.value;
+        let node = &state.nodes.get(&id).ok_or(Refusal::AlreadySilent)?.value;
+        if lease_tracker.unusable(state, now_ms).contains(&id) {
+            return Err(Refusal::AlreadySilent);
+        }
         if node.admin == NodeAdmin::Ready || has_attempts(state, id) {
             return Err(Refusal::InUse);
         }
@@ -171,16 +195,21 @@ fn is_safe_argument(name: &str) -> bool {
 
 fn survivors(state: &State, lease_tracker: &LeaseTracker, quorum: &Quorum, now_ms: u64) -> Vec<NodeId> {
     let silent_nodes = lease_tracker.unusable(state, now_ms);
-    let should_be_off = |node: &Node| match node.fence_status {
-        FenceStatus::Fenced { epoch } => epoch == node.epoch || !quorum.is_single_host(state),
-        FenceStatus::Unfenced | FenceStatus::Survived => false,
-    };
-    state
-        .nodes
-        .iter()
-        .filter(|(id, node)| should_be_off(&node.value) && !silent_nodes.contains(id))
-        .map(|(id, _)| *id)
-        .collect()
+    let mut survivors = Vec::new();
+    for (id, node) in state.nodes.iter() {
+        let FenceStatus::Fenced { epoch } = node.value.fence_status else { continue };
+        // Nodes that share a host return without a reboot, so there a new registration proves nothing.
+        let should_be_off = epoch == node.value.epoch || !quorum.is_single_host(state);
+        if should_be_off && !silent_nodes.contains(id) {
+            survivors.push(*id);
+        }
+    }
+    survivors
+}
+
+/// An idle node holds up no job. After a restore, an agent may just not know the new address.
+fn holds_up_jobs(state: &State, id: NodeId) -> bool {
+    has_attempts(state, id) && state.nodes.get(&id).is_some_and(|node| node.value.has_registered())
 }
 
 fn has_attempts(state: &State, node: NodeId) -> bool {
@@ -189,17 +218,19 @@ fn has_attempts(state: &State, node: NodeId) -> bool {
 
 /// The node registered without its part of the lease, so its agent will never report the end of that part.
 pub(super) fn is_unlisted(state: &State, lease: &Lease, id: NodeId) -> bool {
-    state.nodes.get(&id).is_some_and(|node| {
-        let is_stale = |part: &Part| part.epoch != node.value.epoch && part.state != PartState::Released;
-        node.value.has_registered() && lease.parts.iter().any(|part| part.node == id && is_stale(part))
-    })
+    let Some(node) = state.nodes.get(&id).map(|node| &node.value) else { return false };
+    node.has_registered()
+        && lease
+            .parts
+            .iter()
+            .any(|part| part.node == id && part.epoch != node.epoch && part.state != PartState::Released)
 }
 
 /// The part is unlisted and never expires. An attempt of a backup doesn't count: it may have ended so long ago that a
 /// healthy node has deleted its records.
 fn is_stranded(state: &State, token: Token, node: NodeId) -> bool {
-    let unlimited = state.leases.get(&token).filter(|lease| lease.value.ttl_ms == UNLIMITED_LEASE_TTL_MS);
-    unlimited.is_some_and(|lease| !state.is_before_restore(token) && is_unlisted(state, &lease.value, node))
+    let Some(lease) = state.leases.get(&token).map(|lease| &lease.value) else { return false };
+    lease.ttl_ms == UNLIMITED_LEASE_TTL_MS && !state.is_before_restore(token) && is_unlisted(state, lease, node)
 }
 
 /// The node has unlisted parts, and no healthy attempt that fencing would end.

@@ -215,7 +215,10 @@ fn a_node_that_forgot_an_unlimited_lease_is_fenced_only_when_otherwise_idle() {
 fn a_fencing_test_needs_a_drained_empty_and_responsive_node() {
     let mut site = Site::new(host, &[4]);
     for node in (1..=5).map(NodeId) {
-        site.world.run(Command::NodeAdmin { node, out: Some(NodeOut { reason: "test".into(), evict_in_ms: None }) });
+        site.world.run(Command::NodeAdmin {
+            node,
+            out: Some(NodeOut { reason: "test".into(), evict_in_ms: None, cause: None }),
+        });
     }
     site.run(&[5]);
     let test = |node| site.policy.begin_test(&site.world.state, &site.tracker, &site.quorum, NodeId(node), site.now_ms);

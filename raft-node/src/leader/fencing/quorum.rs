@@ -14,22 +14,25 @@ pub struct Quorum {
     /// The voter sets that each need a majority. There are two during a membership change.
     pub voter_sets: Vec<BTreeSet<u64>>,
     /// The replicas that respond, including the leader, with their current and earlier boot IDs.
-    /// Releases up to 0.3.0 report none.
+    /// These are empty if they are not known.
     pub alive: BTreeMap<u64, Vec<[u8; 16]>>,
 }
 
 impl Quorum {
     /// Whether a quorum remains without the nodes in `off`. A replica whose node is unknown may be on any of them.
     pub(super) fn survives(&self, state: &State, off: &BTreeSet<NodeId>) -> bool {
-        let boots: Vec<_> = off.iter().filter_map(|id| state.nodes.get(id)).map(|node| node.value.boot_id).collect();
+        let off_boots: Vec<_> =
+            off.iter().filter_map(|id| state.nodes.get(id)).map(|node| node.value.boot_id).collect();
         let is_single_host = self.is_single_host(state);
         self.voter_sets.iter().all(|voters| {
-            let (mut safe, mut unknown) = (0, 0usize);
-            for (id, own) in self.alive.iter().filter(|(id, _)| voters.contains(id)) {
-                match own.is_empty() {
-                    false if !is_single_host => safe += usize::from(!own.iter().any(|boot| boots.contains(boot))),
-                    false if *id == self.leader => safe += 1,
-                    _ => unknown += 1,
+            let mut safe = 0;
+            let mut unknown = 0usize;
+            for (id, own_boots) in self.alive.iter().filter(|(id, _)| voters.contains(id)) {
+                // On a single host, boot IDs tell nothing. Only the leader is known to outlive the call.
+                if own_boots.is_empty() || is_single_host && *id != self.leader {
+                    unknown += 1;
+                } else if is_single_host || !own_boots.iter().any(|boot| off_boots.contains(boot)) {
+                    safe += 1;
                 }
             }
             safe + unknown.saturating_sub(off.len()) > voters.len() / 2
@@ -43,10 +46,9 @@ impl Quorum {
     /// There are several nodes, and all are processes or containers on the leader's host, as in a trial. The fence program
     /// then stops less than the host, so boot IDs show neither what it stops nor whether it did.
     pub(super) fn is_single_host(&self, state: &State) -> bool {
-        let is_local = |node: &Node| self.is_loopback || self.shares_leader_boot(node);
         let mut nodes = state.nodes.iter().map(|(_, node)| &node.value);
         // A renamed node has two records.
-        state.nodes.iter().all(|(_, node)| is_local(&node.value))
+        state.nodes.iter().all(|(_, node)| self.is_loopback || self.shares_leader_boot(&node.value))
             && nodes.next().is_some_and(|first| nodes.any(|node| node.machine_id != first.machine_id))
     }
 

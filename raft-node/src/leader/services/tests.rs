@@ -427,7 +427,8 @@ fn a_restored_service_does_not_wait_for_the_restore_hold() {
 fn an_instance_moves_off_a_drained_node() {
     let mut lab = Lab::warm(&[1, 1], deployment(1, 1));
     let node = lab.world.state.endpoints(lab.world.llm()).next().unwrap().node;
-    lab.world.run(Command::NodeAdmin { node, out: Some(NodeOut { reason: "fans".into(), evict_in_ms: None }) });
+    lab.world
+        .run(Command::NodeAdmin { node, out: Some(NodeOut { reason: "fans".into(), evict_in_ms: None, cause: None }) });
     assert_eq!(lab.after(0), [Ready, Starting]);
     assert_eq!(lab.ready(SECOND), [Ready]);
     assert_eq!(lab.world.routed(), [SECOND]);

@@ -29,7 +29,7 @@ fn node(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) -> Result<Reply, Rejec
     }
     state.check_removals()?;
     state.remove_machine(key, RemovedMachine { name, is_replica: false });
-    state.set_admin(id, NodeAdmin::Out { reason: ACCESS_REVOKED.to_owned(), evict_ms: None, back_ms: 0 });
+    state.set_admin(id, state.out_of_service(OutCause::Revoked, ACCESS_REVOKED));
     state.show_node(ctx, id);
     DONE
 }

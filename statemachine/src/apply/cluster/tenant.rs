@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use vocabulary::Cause;
+
 use crate::accounting::{MAX_BUDGET_GPU_HOURS, WHOLE_PPM};
 use crate::apply::auth::roles_and_tokens;
 use crate::apply::interning;
@@ -117,7 +119,8 @@ pub(crate) fn remove(state: &mut State, name: &str) -> Result<Reply, Rejection> 
     }
     let uses_tenant = |service: &Service| service.templates().any(|template| template.tenant == name);
     if let Some((service, _)) = state.services.iter().find(|(_, service)| uses_tenant(service)) {
-        return Err(Rejection::new(Code::NotEmpty, format!("tenant {name:?} has the service {service}")));
+        let refusal = Rejection::new(Code::NotEmpty, format!("tenant {name:?} has the service {service}"));
+        return Err(refusal.with_cause(Cause::UsedByService { service: service.clone() }));
     }
     // Dropping the last name from a partition's list would open it to all tenants.
     let lists_tenant = |partition: &Partition| partition.tenants.iter().any(|listed| listed == name);
@@ -175,7 +178,8 @@ pub(crate) fn remove_priority(state: &mut State, name: &str) -> Result<Reply, Re
 pub(crate) fn check_unused_by_services(state: &State, class: &str) -> Result<(), Rejection> {
     let uses_class = |service: &Service| service.templates().any(|template| template.priority_class == class);
     match state.services.iter().find(|(_, service)| !class.is_empty() && uses_class(service)) {
-        Some((service, _)) => Err(conflict(format!("priority {class:?} is used by service {service}"))),
+        Some((service, _)) => Err(conflict(format!("priority {class:?} is used by service {service}"))
+            .with_cause(Cause::UsedByService { service: service.clone() })),
         None => Ok(()),
     }
 }

@@ -19,11 +19,11 @@ use crate::text::clip;
 /// Maximum results kept per home, in case it is restored from a backup.
 const MAX_FILED_RESULTS: usize = 20_000;
 
-pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intake: &Intake) {
+pub(super) fn apply_intake(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intake: &Intake) {
     let Some(home) = state.home_in(name, intake.generation).map(|home| home.cluster) else { return };
     note_home_generation(state, ctx, name, intake.generation);
     for offer in &intake.offers {
-        take(state, ctx, name, offer);
+        decide_offer(state, ctx, name, offer);
     }
     state.partners.update(name, |home| {
         home.refused = home.refused.max(intake.refuses);
@@ -32,41 +32,48 @@ pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intak
         }
     });
     for (loan, wish) in &intake.wishes {
-        let_go(state, ctx, (home, *loan), *wish, &format!("{name} called it back"));
+        recall_guest(state, ctx, home, *loan, *wish, &format!("{name} called it back"));
     }
     for loan in &intake.over {
         let key = GuestKey { home, is_filed: false, loan: *loan };
         if state.guests.get(&key).is_some_and(|guest| guest.last.is_some()) {
-            file(state, key);
+            archive_loan(state, key);
         }
     }
     if !intake.over.is_empty() {
-        forget_old(state, home);
+        forget_old_results(state, home);
     }
 }
 
 /// After home was restored, its earlier guests start no more attempts: the job may have had a later attempt that the
 /// restored home does not know.
 pub(super) fn note_home_generation(state: &mut State, ctx: &mut Ctx<'_>, name: &String, generation: Token) {
-    let Some(home) = state.partners.get(name).filter(|home| generation > home.generation).map(|home| home.cluster)
-    else {
+    let Some(home) = state.partners.get(name) else { return };
+    if generation <= home.generation {
         return;
-    };
+    }
+    let home = home.cluster;
     state.partners.update(name, |home| home.generation = generation);
     state.lose_partner_history(name);
-    for loan in under_way(state, home) {
-        let_go(state, ctx, (home, loan), Wish::Return, &format!("{name} was restored from a copy"));
+    for loan in open_loans(state, home) {
+        recall_guest(state, ctx, home, loan, Wish::Return, &format!("{name} was restored from a copy"));
     }
 }
 
-fn under_way(state: &State, home: [u8; 16]) -> Vec<Token> {
+fn open_loans(state: &State, home: [u8; 16]) -> Vec<Token> {
     state.guests_of(home, false).map(|(loan, _)| loan).collect()
 }
 
-fn take(state: &mut State, ctx: &mut Ctx<'_>, name: &String, offer: &Offer) {
+/// Accepts or declines an offer. Either way there is a record, from which home learns the answer.
+fn decide_offer(state: &mut State, ctx: &mut Ctx<'_>, name: &String, offer: &Offer) {
     let loan = offer.origin.loan;
-    let Some(home) = state.partners.get(name).filter(|home| loan > home.refused).cloned() else { return };
+    let Some(home) = state.partners.get(name).cloned() else { return };
+    // Home repeats its offers, and each loan is decided only once.
+    if loan <= home.refused {
+        return;
+    }
     state.partners.update(name, |home| home.refused = loan);
+    // An offer from before a restore of this cluster may have been accepted already.
     if !state.is_for_me(offer.to_generation) {
         return;
     }
@@ -78,7 +85,7 @@ fn take(state: &mut State, ctx: &mut Ctx<'_>, name: &String, offer: &Offer) {
         last: None,
         at_ms: state.meta.clock_ms,
     };
-    match submit_guest(state, ctx, (name, &home), offer) {
+    match submit_guest(state, ctx, name, &home, offer) {
         Ok(job) => guest.job = job,
         Err(why) => {
             let end = Some(End { why: clip(&why), ..End::default() });
@@ -91,7 +98,8 @@ fn take(state: &mut State, ctx: &mut Ctx<'_>, name: &String, offer: &Offer) {
 fn submit_guest(
     state: &mut State,
     ctx: &mut Ctx<'_>,
-    (name, home): (&str, &Partner),
+    name: &str,
+    home: &Partner,
     offer: &Offer,
 ) -> Result<JobId, String> {
     let hosting = home.hosting(name)?;
@@ -102,14 +110,20 @@ fn submit_guest(
         return Err(format!("it has {MAX_LOANS} guests of {name}, the limit"));
     }
     let submit = Box::new(hosting.submission(offer.submit.clone()));
-    let mut own = Ctx { actor: &hosting.account, request: None, changes: Vec::new(), ..*ctx };
-    let Reply::Stored(StoredReply::Job(id)) = submit::apply(state, &mut own, submit).map_err(|no| no.detail)? else {
+    let mut as_account = Ctx { actor: &hosting.account, request: None, changes: Vec::new(), ..*ctx };
+    let reply = submit::apply(state, &mut as_account, submit).map_err(|refusal| refusal.detail)?;
+    let Reply::Stored(StoredReply::Job(id)) = reply else {
         return Err("the submission made no job".to_owned());
     };
-    ctx.changes.append(&mut own.changes);
+    ctx.changes.append(&mut as_account.changes);
     let promised_ms = offer.within_ms.map(|ms| state.meta.clock_ms.saturating_add(ms));
-    let (home, cluster) = (home.cluster, name.to_owned());
-    let origin = Origin { home, cluster, promised_ms, is_cancelled: false, ..offer.origin.clone() };
+    let origin = Origin {
+        home: home.cluster,
+        cluster: name.to_owned(),
+        promised_ms,
+        is_cancelled: false,
+        ..offer.origin.clone()
+    };
     state.change_job(ctx, id, |state, _| {
         state.jobs.update(&id, |job| job.value.rare.get_or_insert_default().origin = Some(Box::new(origin)));
         if let Some((path, step)) = offer.checkpoint.clone() {
@@ -124,56 +138,73 @@ fn submit_guest(
 impl Hosting {
     /// A partner's job on this cluster's terms: no partner chooses its tenant, its priority or a reservation.
     pub fn submission(&self, offered: SubmitJob) -> SubmitJob {
-        let (tenant, queue) = (self.tenant.clone(), "default".to_owned());
-        let mut submit = SubmitJob { tenant, queue, hold: false, priority_class: String::new(), ..offered };
+        let mut submit = SubmitJob {
+            tenant: self.tenant.clone(),
+            queue: "default".to_owned(),
+            hold: false,
+            priority_class: String::new(),
+            ..offered
+        };
         submit.spec.priority = 0;
         submit.spec.terms = submit.spec.terms.as_deref().and_then(spec::JobOptions::of_guest);
-        submit.body.attached.iter_mut().for_each(|attached| attached.mail = Mail::default());
+        if let Some(attached) = &mut submit.body.attached {
+            attached.mail = Mail::default();
+        }
         submit
     }
 }
 
 /// Prevents further attempts of a guest. Its job ends as CANCELLED unless the current attempt produces a result.
-pub(super) fn let_go(state: &mut State, ctx: &mut Ctx<'_>, (home, loan): ([u8; 16], Token), wish: Wish, why: &str) {
-    let Some((key, guest)) = state.guest(home, loan).filter(|(_, guest)| guest.last.is_none() && wish > guest.wish)
-    else {
+fn recall_guest(state: &mut State, ctx: &mut Ctx<'_>, home: [u8; 16], loan: Token, wish: Wish, why: &str) {
+    let Some((key, guest)) = state.guest(home, loan) else { return };
+    // A wish can only grow stronger, and a guest that has ended keeps its result.
+    if guest.last.is_some() || wish <= guest.wish {
         return;
-    };
+    }
     let id = guest.job;
-    state.guests.update(&key, |guest| (guest.wish, guest.why) = (wish, why.to_owned()));
+    state.guests.update(&key, |guest| {
+        guest.wish = wish;
+        why.clone_into(&mut guest.why);
+    });
     state.change_job(ctx, id, |state, ctx| {
         state.stop_guest(id, ctx.rev);
-        let verdict = if wish == Wish::Cancel { VerdictKind::Cancelled } else { VerdictKind::Preempted };
-        match state.lease_of(id) {
-            Some(_) if wish == Wish::Return => {}
+        let Some(token) = state.lease_of(id) else {
+            state.end_unstarted(ctx, TaskKey::only(id), Trigger::Cancel, None);
+            return;
+        };
+        // A guest that only has to return may finish its attempt.
+        if wish != Wish::Return {
+            let verdict = if wish == Wish::Cancel { VerdictKind::Cancelled } else { VerdictKind::Preempted };
             // An earlier verdict stands.
-            Some(token) => drop(state.decide(ctx, token, Ruling::new(verdict, why))),
-            None => state.end_unstarted(ctx, TaskKey::only(id), Trigger::Cancel, None),
+            let _ = state.decide(ctx, token, Ruling::new(verdict, why));
         }
     });
 }
 
-/// Guests with a time bound whose home has not answered in time.
-pub(super) fn lapse(state: &mut State, ctx: &mut Ctx<'_>, jobs: &[JobId]) {
+/// Stops guests with a time bound whose home has not answered in time.
+pub(super) fn expire_guests(state: &mut State, ctx: &mut Ctx<'_>, jobs: &[JobId]) {
     for id in jobs {
         let Some(origin) = state.jobs.get(id).and_then(|job| job.value.origin()) else { continue };
         let why = format!("{} was not heard within the job's --return-after", origin.cluster);
-        let_go(state, ctx, (origin.home, origin.loan), Wish::Requeue, &why);
+        recall_guest(state, ctx, origin.home, origin.loan, Wish::Requeue, &why);
     }
 }
 
 /// Ends all guests of a home cluster that will no longer query them.
-pub(super) fn dismiss(state: &mut State, ctx: &mut Ctx<'_>, home: [u8; 16], why: &str) {
-    for loan in under_way(state, home) {
-        let_go(state, ctx, (home, loan), Wish::Requeue, why);
-        file(state, GuestKey { home, is_filed: false, loan });
+pub(super) fn dismiss_guests(state: &mut State, ctx: &mut Ctx<'_>, home: [u8; 16], why: &str) {
+    for loan in open_loans(state, home) {
+        recall_guest(state, ctx, home, loan, Wish::Requeue, why);
+        archive_loan(state, GuestKey { home, is_filed: false, loan });
     }
 }
 
 /// Archives a finished loan. One that returned without an attempt needs no record, since it is permanently refused.
-fn file(state: &mut State, key: GuestKey) {
-    let is_kept = |guest: &Guest| !guest.has_gone_back() || guest.has_run() && state.meta.level >= 3;
-    let Some(guest) = state.guests.remove(&key).filter(|guest| is_kept(guest)) else { return };
+fn archive_loan(state: &mut State, key: GuestKey) {
+    let Some(guest) = state.guests.remove(&key) else { return };
+    let keeps_attempts = state.meta.level >= 3 && guest.has_run();
+    if guest.has_gone_back() && !keeps_attempts {
+        return;
+    }
     let mut guest = Guest { at_ms: state.meta.clock_ms, ..(*guest).clone() };
     if let Some(last) = &mut guest.last {
         last.tried.drain(..last.tried.len().saturating_sub(1));
@@ -181,16 +212,21 @@ fn file(state: &mut State, key: GuestKey) {
     state.guests.insert(GuestKey { is_filed: true, ..key }, guest);
 }
 
-fn forget_old(state: &mut State, home: [u8; 16]) {
+fn forget_old_results(state: &mut State, home: [u8; 16]) {
+    // The size of the table is known without counting, and is usually below the limit.
     let surplus = if state.guests.len() > MAX_FILED_RESULTS {
         state.guests_of(home, true).count().saturating_sub(MAX_FILED_RESULTS)
     } else {
         0
     };
-    let kept_ms = state.meta.clock_ms.saturating_sub(state.meta.settings.history_keep_ms);
-    let ended = state.guests_of(home, true).filter(|(_, guest)| guest.last.is_some()).enumerate();
-    let old = ended.take_while(|(nth, (_, guest))| *nth < surplus || guest.at_ms < kept_ms);
-    let old: Vec<Token> = old.map(|(_, (loan, _))| loan).collect();
+    let kept_since_ms = state.meta.clock_ms.saturating_sub(state.meta.settings.history_keep_ms);
+    let mut old = Vec::new();
+    for (loan, guest) in state.guests_of(home, true).filter(|(_, guest)| guest.last.is_some()) {
+        if old.len() >= surplus && guest.at_ms >= kept_since_ms {
+            break;
+        }
+        old.push(loan);
+    }
     for loan in old {
         state.guests.remove(&GuestKey { home, is_filed: true, loan });
     }
@@ -198,10 +234,13 @@ fn forget_old(state: &mut State, home: [u8; 16]) {
 
 /// After a restore the count of a guest's attempts is lost, and with it the next token.
 pub(crate) fn stop_guests(state: &mut State, ctx: &mut Ctx<'_>) {
-    let live = state.guests.iter().filter(|(_, guest)| guest.last.is_none() && !planted(Bug::TokensGoOn));
-    let live: Vec<GuestKey> = live.map(|(key, _)| *key).collect();
+    if planted(Bug::TokensGoOn) {
+        return;
+    }
+    let live: Vec<GuestKey> =
+        state.guests.iter().filter(|(_, guest)| guest.last.is_none()).map(|(key, _)| *key).collect();
     for key in live {
-        let_go(state, ctx, (key.home, key.loan), Wish::Return, "it was restored from a copy");
+        recall_guest(state, ctx, key.home, key.loan, Wish::Return, "it was restored from a copy");
     }
 }
 
@@ -219,14 +258,19 @@ impl State {
         let Some(origin) = self.jobs.get(&id).and_then(|job| job.value.origin()) else { return };
         let Some((key, guest)) = self.guest(origin.home, origin.loan) else { return };
         let is_cancelled = result.outcome == TaskOutcome::Cancelled && result.cause.is_none();
-        let why = match () {
-            () if !is_cancelled => String::new(),
-            () if origin.is_cancelled => format!("a user of {} cancelled it", self.meta.federation.name),
-            () if guest.wish > Wish::Keep => guest.why.clone(),
-            () => format!("{} attempts brought no result", result.attempt),
+        let why = if !is_cancelled {
+            String::new()
+        } else if origin.is_cancelled {
+            format!("a user of {} cancelled it", self.meta.federation.name)
+        } else if guest.wish > Wish::Keep {
+            guest.why.clone()
+        } else {
+            format!("{} attempts brought no result", result.attempt)
         };
+        // Unless a user here cancelled it, a stopped guest has no outcome: the job goes on at home.
+        let goes_back = is_cancelled && !origin.is_cancelled;
         let end = End {
-            outcome: (!is_cancelled || origin.is_cancelled).then_some(result.outcome),
+            outcome: if goes_back { None } else { Some(result.outcome) },
             is_by_attempt: result.token.is_some(),
             exit: result.exit,
             cause: result.cause,
@@ -235,7 +279,8 @@ impl State {
         };
         let last = GuestStatus { end: Some(end), ..self.news(key.loan, guest) };
         if planted(Bug::ResultForgottenEarly) {
-            return drop(self.guests.remove(&key));
+            self.guests.remove(&key);
+            return;
         }
         self.guests.update(&key, |guest| guest.last = Some(last));
     }

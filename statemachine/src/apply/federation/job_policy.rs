@@ -22,10 +22,13 @@ pub(crate) fn check(state: &State, submit: &SubmitJob) -> Result<(), Rejection> 
         let detail = format!("abroad.clusters names {:?}, there is no such partner; known: {known}", clip(name));
         return Err(Rejection::new(Code::NotFound, detail));
     }
-    wrong(policy, submit).map_or(Ok(()), |detail| Err(Rejection::new(Code::InvalidSpec, detail)))
+    match describe_invalid_setting(policy, submit) {
+        Some(detail) => Err(Rejection::new(Code::InvalidSpec, detail)),
+        None => Ok(()),
+    }
 }
 
-fn wrong(policy: &FederationPolicy, submit: &SubmitJob) -> Option<String> {
+fn describe_invalid_setting(policy: &FederationPolicy, submit: &SubmitJob) -> Option<String> {
     const SLUG: &str = "must be 1 to 64 of a-z 0-9 . _ -";
     if !policy.region.is_empty() && !is_slug(&policy.region) {
         return Some(format!("abroad.region is {:?}, {SLUG}", clip(&policy.region)));

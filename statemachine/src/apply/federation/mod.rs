@@ -3,4 +3,5 @@
 pub(super) mod host;
 pub(super) mod job_policy;
 pub(super) mod lend;
+mod mirror;
 pub(super) mod partners;

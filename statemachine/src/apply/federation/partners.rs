@@ -25,40 +25,41 @@ const MAX_ADVERTISED_ITEMS: usize = 32;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, change: &Federate) -> Result<Reply, Rejection> {
     match change {
-        Federate::Set { name, region } => set(state, name.as_ref(), region.as_ref())?,
-        Federate::Invite { secret } => invite(state, secret)?,
-        Federate::Admit { secret, name, partner } => admit(state, secret, name, partner)?,
+        Federate::Set { name, region } => set_identity(state, name.as_ref(), region.as_ref())?,
+        Federate::Invite { secret } => create_invitation(state, secret)?,
+        Federate::Admit { secret, name, partner } => admit_partner(state, secret, name, partner)?,
         Federate::Join { name, partner } => {
-            check_new(state, name, partner, false)?;
+            check_new_partner(state, name, partner, false)?;
             state.partners.insert(name.clone(), partner.clone());
         }
-        Federate::Heard { cluster, place } => heard(state, cluster, place)?,
-        Federate::Leave { name } => leave(state, name)?,
+        Federate::Heard { cluster, place } => record_endpoints(state, cluster, place)?,
+        Federate::Leave { name } => end_partnership(state, name)?,
         Federate::Left { name } => {
-            host::dismiss(state, ctx, id_of(state, name)?, &format!("{name} has ended the partnership"));
-            leave(state, name)?;
+            host::dismiss_guests(state, ctx, partner_id(state, name)?, &format!("{name} has ended the partnership"));
+            end_partnership(state, name)?;
         }
-        Federate::Advertise { prices, data } => advertise(state, prices.as_ref(), data.as_ref())?,
+        Federate::Advertise { prices, data } => set_advertised(state, prices.as_ref(), data.as_ref())?,
         Federate::Host { name, hosting } => set_hosting(state, name, hosting.as_ref())?,
-        Federate::WriteOff { name } => write_off(state, ctx, name)?,
-        Federate::Lend(lends) => lend::lend(state, ctx, lends),
-        Federate::Learn { name, statement } => lend::learn(state, ctx, name, statement),
+        Federate::WriteOff { name } => write_off_loans(state, ctx, name)?,
+        Federate::Lend(lends) => lend::lend_jobs(state, ctx, lends),
+        Federate::Learn { name, statement } => lend::apply_statement(state, ctx, name, statement),
         Federate::TakeBack { name, loans } => {
             let remark = format!("{name} was not heard within the job's --return-after");
-            lend::take_back(state, ctx, id_of(state, name)?, loans, &remark);
+            lend::take_back_loans(state, ctx, partner_id(state, name)?, loans, &remark);
         }
-        Federate::TakeIn { name, intake } => host::take_in(state, ctx, name, intake),
-        Federate::Lapse(jobs) => host::lapse(state, ctx, jobs),
+        Federate::TakeIn { name, intake } => host::apply_intake(state, ctx, name, intake),
+        Federate::Lapse(jobs) => host::expire_guests(state, ctx, jobs),
     }
     DONE
 }
 
-fn id_of(state: &State, name: &String) -> Result<[u8; 16], Rejection> {
-    state.partners.get(name).map(|partner| partner.cluster).ok_or_else(|| unknown(name))
+fn partner_id(state: &State, name: &String) -> Result<[u8; 16], Rejection> {
+    state.partners.get(name).map(|partner| partner.cluster).ok_or_else(|| unknown_partner(name))
 }
 
-fn leave(state: &mut State, name: &String) -> Result<(), Rejection> {
-    let home = id_of(state, name)?;
+fn end_partnership(state: &mut State, name: &String) -> Result<(), Rejection> {
+    let home = partner_id(state, name)?;
+    // The partner stays until its loans are settled.
     if state.has_dealings(name) {
         state.partners.update(name, |partner| partner.is_leaving = true);
         return Ok(());
@@ -73,13 +74,13 @@ fn leave(state: &mut State, name: &String) -> Result<(), Rejection> {
 }
 
 /// Writes off a partner's loans. The partner stays registered, so that it learns of this if it returns.
-fn write_off(state: &mut State, ctx: &mut Ctx<'_>, name: &String) -> Result<(), Rejection> {
-    match id_of(state, name) {
+fn write_off_loans(state: &mut State, ctx: &mut Ctx<'_>, name: &String) -> Result<(), Rejection> {
+    match partner_id(state, name) {
         Ok(partner) => {
             let loans: Vec<Token> = state.loans_to(partner).map(|(_, _, loan)| loan.id).collect();
             let remark = format!("{} wrote {name} off", ctx.actor);
-            lend::take_back(state, ctx, partner, &loans, &remark);
-            host::dismiss(state, ctx, partner, &remark);
+            lend::take_back_loans(state, ctx, partner, &loans, &remark);
+            host::dismiss_guests(state, ctx, partner, &remark);
         }
         // A restored cluster has heard of it from another partner.
         Err(_) if state.meta.federation.asking.contains(name) => {}
@@ -90,13 +91,14 @@ fn write_off(state: &mut State, ctx: &mut Ctx<'_>, name: &String) -> Result<(), 
     Ok(())
 }
 
-fn advertise(
+fn set_advertised(
     state: &mut State,
     prices: Option<&BTreeMap<String, u32>>,
     data: Option<&BTreeSet<String>>,
 ) -> Result<(), Rejection> {
     let own = &mut state.meta.federation;
-    let (prices, data) = (prices.unwrap_or(&own.prices).clone(), data.unwrap_or(&own.data).clone());
+    let prices = prices.unwrap_or(&own.prices).clone();
+    let data = data.unwrap_or(&own.data).clone();
     if prices.len().max(data.len()) > MAX_ADVERTISED_ITEMS {
         return refuse(
             Code::Limit,
@@ -105,25 +107,25 @@ fn advertise(
     }
     prices.keys().try_for_each(|name| check_slug("GPU type", name))?;
     data.iter().try_for_each(|name| check_slug("data set", name))?;
-    (own.prices, own.data) = (prices, data);
+    own.prices = prices;
+    own.data = data;
     Ok(())
 }
 
 fn set_hosting(state: &mut State, name: &String, hosting: Option<&Hosting>) -> Result<(), Rejection> {
-    id_of(state, name)?;
+    partner_id(state, name)?;
     if let Some(Hosting { account, tenant }) = hosting {
         if state.partners.get(name).is_some_and(|partner| partner.is_leaving) {
             return refuse(Code::Conflict, format!("the partnership with {name} is ending: join it again afterwards"));
         }
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
-        if !(1..=64).contains(&account.len()) || !account.chars().all(is_plain) || account == "root" {
+        if !is_valid_account(account) {
             let what = "must be 1 to 64 of letters, digits and . _ - @, and not root";
             return refuse(Code::InvalidSpec, format!("account is {:?}, {what}", clip(account)));
         }
         match state.index.tenant_by_name.get(tenant) {
             Some(id) => tenant::check_member(state, account, *id)?,
             None => {
-                drop(tenant::set(state, &SetTenant { name: tenant.clone(), create: true, ..SetTenant::default() })?)
+                tenant::set(state, &SetTenant { name: tenant.clone(), create: true, ..SetTenant::default() })?;
             }
         }
     }
@@ -131,17 +133,29 @@ fn set_hosting(state: &mut State, name: &String, hosting: Option<&Hosting>) -> R
     Ok(())
 }
 
+fn is_valid_account(name: &str) -> bool {
+    (1..=64).contains(&name.len())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c))
+        && name != "root"
+}
+
 fn refuse(code: Code, detail: impl Into<String>) -> Result<(), Rejection> {
     Err(Rejection::new(code, detail.into()))
 }
 
-fn unknown(name: &str) -> Rejection {
+fn unknown_partner(name: &str) -> Rejection {
     Rejection::new(Code::NotFound, format!("there is no partner {:?}", clip(name)))
 }
 
-fn set(state: &mut State, name: Option<&String>, region: Option<&String>) -> Result<(), Rejection> {
-    name.map_or(Ok(()), |name| check_slug("name", name))?;
-    region.filter(|region| !region.is_empty()).map_or(Ok(()), |region| check_slug("region", region))?;
+fn set_identity(state: &mut State, name: Option<&String>, region: Option<&String>) -> Result<(), Rejection> {
+    if let Some(name) = name {
+        check_slug("name", name)?;
+    }
+    if let Some(region) = region
+        && !region.is_empty()
+    {
+        check_slug("region", region)?;
+    }
     let own = &mut state.meta.federation;
     if name.is_some_and(|name| *name != own.name) && !state.partners.is_empty() {
         return refuse(Code::Conflict, format!("partners know this cluster as {}: leave them first", own.name));
@@ -151,7 +165,7 @@ fn set(state: &mut State, name: Option<&String>, region: Option<&String>) -> Res
     Ok(())
 }
 
-fn invite(state: &mut State, secret: &[u8; 32]) -> Result<(), Rejection> {
+fn create_invitation(state: &mut State, secret: &[u8; 32]) -> Result<(), Rejection> {
     check_named(state)?;
     let now_ms = state.meta.clock_ms;
     let live = state.meta.federation.invitations.iter().filter(|invitation| invitation.ends_ms > now_ms);
@@ -166,23 +180,24 @@ fn invite(state: &mut State, secret: &[u8; 32]) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn admit(state: &mut State, secret: &[u8; 32], name: &str, partner: &Partner) -> Result<(), Rejection> {
-    let is_shown = |invitation: &PartnerInvitation| {
+fn admit_partner(state: &mut State, secret: &[u8; 32], name: &str, partner: &Partner) -> Result<(), Rejection> {
+    // The cluster that has used an invitation may repeat its join.
+    let found = state.meta.federation.invitations.iter().position(|invitation| {
         invitation.secret == *secret
             && invitation.ends_ms > state.meta.clock_ms
             && invitation.used_by.is_none_or(|cluster| cluster == partner.cluster)
-    };
-    let Some(at) = state.meta.federation.invitations.iter().position(is_shown) else {
+    });
+    let Some(at) = found else {
         return refuse(Code::InvitationRefused, "the invitation has ended, was used, or is not this cluster's");
     };
-    check_new(state, name, partner, state.meta.federation.invitations[at].used_by.is_some())?;
+    check_new_partner(state, name, partner, state.meta.federation.invitations[at].used_by.is_some())?;
     state.meta.federation.invitations[at].used_by = Some(partner.cluster);
     state.partners.insert(name.to_owned(), partner.clone());
     Ok(())
 }
 
-fn heard(state: &mut State, cluster: &[u8; 16], place: &PartnerEndpoints) -> Result<(), Rejection> {
-    let name = state.partner(cluster).map(|(name, _)| name.clone()).ok_or_else(|| unknown("of this id"))?;
+fn record_endpoints(state: &mut State, cluster: &[u8; 16], place: &PartnerEndpoints) -> Result<(), Rejection> {
+    let name = state.partner(cluster).map(|(name, _)| name.clone()).ok_or_else(|| unknown_partner("of this id"))?;
     check_addresses(&place.addresses)?;
     state.partners.update(&name, |partner| partner.place = place.clone());
     end_invitation(state, cluster);
@@ -193,8 +208,8 @@ fn end_invitation(state: &mut State, used_by: &[u8; 16]) {
     state.meta.federation.invitations.retain(|invitation| invitation.used_by != Some(*used_by));
 }
 
-/// `is_again`: the same cluster repeats a join that it could not finish.
-fn check_new(state: &State, name: &str, partner: &Partner, is_again: bool) -> Result<(), Rejection> {
+/// `is_repeated`: the same cluster repeats a join that it could not finish.
+fn check_new_partner(state: &State, name: &str, partner: &Partner, is_repeated: bool) -> Result<(), Rejection> {
     check_named(state)?;
     check_slug("name", name)?;
     check_addresses(&partner.place.addresses)?;
@@ -212,7 +227,7 @@ fn check_new(state: &State, name: &str, partner: &Partner, is_again: bool) -> Re
         return conflict(Cause::ClusterNameNeeded, format!("both clusters have the name {name}"));
     }
     match state.partner(&partner.cluster) {
-        Some((known, _)) if is_again && known == name => Ok(()),
+        Some((known, _)) if is_repeated && known == name => Ok(()),
         Some((known, _)) => conflict(Cause::AlreadyPartner, format!("{own} has this partner already, as {known}")),
         None if state.partners.contains(&name.to_owned()) => {
             conflict(Cause::PartnerNameTaken, format!("{own} has another partner with the name {name}"))
@@ -243,10 +258,12 @@ fn check_slug(what: &str, text: &str) -> Result<(), Rejection> {
     refuse(Code::InvalidSpec, format!("a cluster's {what} must be 1 to 64 of a-z 0-9 . _ -, not {:?}", clip(text)))
 }
 
+fn is_valid_address(address: &str) -> bool {
+    address.len() <= MAX_ADDRESS_BYTES && address.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
 fn check_addresses(addresses: &[String]) -> Result<(), Rejection> {
-    let is_one =
-        |address: &String| address.len() <= MAX_ADDRESS_BYTES && address.bytes().all(|it| it.is_ascii_graphic());
-    if (1..=MAX_ADDRESSES).contains(&addresses.len()) && addresses.iter().all(is_one) {
+    if (1..=MAX_ADDRESSES).contains(&addresses.len()) && addresses.iter().all(|address| is_valid_address(address)) {
         return Ok(());
     }
     refuse(

@@ -22,7 +22,6 @@ use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::*;
 use crate::jobs::lease::Ruling;
-use crate::jobs::retry::REQUEUED_BY;
 use crate::jobs::transition::{self, Trigger};
 use crate::record::*;
 use crate::state::State;
@@ -108,8 +107,10 @@ pub(crate) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
     let task = TaskKey::only(id);
     match state.tasks.get(&task).map(|task| task.value.phase.clone()) {
         Some(Phase::Leased { token }) => state.change_job(ctx, id, |state, ctx| {
-            let ruling = Ruling::new(VerdictKind::Preempted, format!("{REQUEUED_BY} {}", ctx.actor));
-            state.decide(ctx, token, ruling)
+            let is_owner = state.jobs.get(&id).is_some_and(|job| state.user_name(job.value.user) == ctx.actor);
+            let cause = if is_owner { VerdictCause::RequeueByOwner } else { VerdictCause::Requeue };
+            let text = format!("{} {}", wording::REQUEUED_BY, ctx.actor);
+            state.decide(ctx, token, Ruling::new(VerdictKind::Preempted, text).caused_by(cause))
         })?,
         Some(phase @ Phase::Retrying { .. }) => state.change_job(ctx, id, |state, _| {
             if let Some(next) = transition::next(&phase, Trigger::BackoffOver) {

@@ -12,10 +12,10 @@ use super::grant;
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, PlacementPart, Preempt, Rejection, Reply, stale};
 use crate::id::*;
-use crate::jobs::idle::RECLAIMED;
 use crate::jobs::lease::Ruling;
 use crate::jobs::preemption::{Ground, Headroom, PreemptionRights};
 use crate::nodes::fit;
+use crate::record::wording::RECLAIMED;
 use crate::record::*;
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
@@ -75,7 +75,10 @@ pub(crate) fn apply(
                 // Hold the job, which would otherwise restart only to idle again.
                 state.jobs.update(&id, |job| job.value.holds.user = true);
             }
-            let ruling = Ruling::new(VerdictKind::Preempted, text).making_room_for(task.job, ground == Ground::Turn);
+            let cause = if ground == Ground::Idle { VerdictCause::IdleReclaim } else { VerdictCause::Other };
+            let ruling = Ruling::new(VerdictKind::Preempted, text)
+                .caused_by(cause)
+                .making_room_for(task.job, ground == Ground::Turn);
             state.preempt_lease(ctx, token, ruling);
         });
     }

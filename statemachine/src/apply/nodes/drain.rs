@@ -41,6 +41,7 @@ pub(crate) fn apply(
             reason: clip(&out.reason),
             evict_ms: out.evict_in_ms.map(|ms| now_ms.saturating_add(ms)),
             back_ms: 0,
+            recorded_cause: out.cause.clone(),
         },
         None => NodeAdmin::Ready,
     };
@@ -57,7 +58,10 @@ pub(crate) fn apply(
 
 /// The grace time of a drained node is over: jobs that still run there go back to the queue.
 pub(crate) fn evict(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) {
-    let Some(NodeAdmin::Out { reason, .. }) = state.nodes.get(&id).map(|node| node.value.admin.clone()) else { return };
+    let Some(NodeAdmin::Out { reason, recorded_cause, .. }) = state.nodes.get(&id).map(|node| node.value.admin.clone())
+    else {
+        return;
+    };
     let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.clone()).unwrap_or_default();
     for token in tokens {
         let Some(job) = state.leases.get(&token).map(|lease| lease.value.task.job) else { continue };
@@ -67,7 +71,7 @@ pub(crate) fn evict(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) {
             state.preempt_lease(ctx, token, Ruling::new(VerdictKind::Preempted, text));
         });
     }
-    state.set_admin(id, NodeAdmin::Out { reason, evict_ms: None, back_ms: 0 });
+    state.set_admin(id, NodeAdmin::Out { reason, evict_ms: None, back_ms: 0, recorded_cause });
     state.show_node(ctx, id);
 }
 
@@ -94,6 +98,16 @@ impl NodeAdmin {
 }
 
 impl State {
+    /// The state of a node that the cluster itself takes out of service, with no time of return.
+    pub(crate) fn out_of_service(&self, cause: OutCause, reason: &str) -> NodeAdmin {
+        NodeAdmin::Out {
+            reason: reason.to_owned(),
+            evict_ms: None,
+            back_ms: 0,
+            recorded_cause: self.storable_cause(cause),
+        }
+    }
+
     /// Sets whether the node takes work, and keeps its timer in step.
     pub(crate) fn set_admin(&mut self, id: NodeId, admin: NodeAdmin) {
         let new = admin.timer(id);

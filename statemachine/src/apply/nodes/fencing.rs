@@ -1,6 +1,7 @@
 //! RecordFencing: stores what the fence program claimed, so that later leaders can check it too.
+//! RecordFencingFailure: stores that a call failed, until one succeeds.
 //!
-//! Refuses NOT_FOUND.
+//! Both refuse NOT_FOUND.
 
 use crate::command::context::{DONE, unknown_node};
 use crate::command::{Rejection, Reply};
@@ -16,6 +17,17 @@ pub(crate) fn apply(state: &mut State, id: NodeId, boot_id: [u8; 16], status: Fe
         super::reachability::apply(state, &[id], &[])?;
         state.note_death(id);
     }
-    state.nodes.update(&id, |node| node.value.fence_status = if has_rebooted { status.after_reboot() } else { status });
+    state.nodes.update(&id, |node| {
+        node.value.fence_status = if has_rebooted { status.after_reboot() } else { status };
+        if matches!(status, FenceStatus::Fenced { .. }) {
+            node.value.fence_failed_wall_ms = None;
+        }
+    });
+    DONE
+}
+
+pub(crate) fn record_failure(state: &mut State, id: NodeId) -> Result<Reply, Rejection> {
+    let wall_ms = state.meta.wall_ms;
+    state.nodes.update(&id, |node| node.value.fence_failed_wall_ms = Some(wall_ms)).ok_or_else(|| unknown_node(id))?;
     DONE
 }

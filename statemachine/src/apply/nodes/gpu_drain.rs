@@ -9,7 +9,6 @@ use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::*;
 use crate::nodes::fit::MAX_GPUS;
-use crate::nodes::status::RELEASED;
 use crate::record::*;
 use crate::state::State;
 use crate::text::clip;
@@ -20,6 +19,7 @@ pub(crate) fn apply(
     id: NodeId,
     uuid: GpuUuid,
     out: Option<&str>,
+    cause: Option<GpuCause>,
 ) -> Result<Reply, Rejection> {
     let node = &state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value;
     let is_there = node.gpus.iter().any(|gpu| gpu.uuid == uuid);
@@ -27,32 +27,42 @@ pub(crate) fn apply(
     if !is_there && (out.is_some() || !is_remembered) {
         return Err(Rejection::new(Code::NotFound, format!("node {} has no such GPU", node.name)));
     }
+    let released = state.storable_cause(GpuCause::Released);
     state.nodes.update(&id, |node| match out {
-        Some(reason) => node.value.take_out(uuid, reason),
-        None => node.value.take_back(uuid, state.meta.level),
+        Some(reason) => node.value.take_out(uuid, reason, cause),
+        None => node.value.take_back(uuid, state.meta.level, released),
     });
     state.show_node(ctx, id);
     DONE
 }
 
 impl Node {
-    fn take_out(&mut self, uuid: GpuUuid, reason: &str) {
+    fn take_out(&mut self, uuid: GpuUuid, reason: &str, cause: Option<GpuCause>) {
         if self.withheld.len() >= MAX_GPUS {
             // Most are of GPUs that were replaced long ago.
             let present: BTreeSet<GpuUuid> = self.gpus.iter().map(|gpu| gpu.uuid).collect();
             self.withheld.retain(|known, _| present.contains(known));
+            self.withheld_causes.retain(|known, _| present.contains(known));
         }
         self.withheld.insert(uuid, clip(reason));
+        match cause {
+            Some(cause) => self.withheld_causes.insert(uuid, cause),
+            None => self.withheld_causes.remove(&uuid),
+        };
         self.withhold();
     }
 
-    fn take_back(&mut self, uuid: GpuUuid, level: u16) {
+    fn take_back(&mut self, uuid: GpuUuid, level: u16, released: Option<GpuCause>) {
         self.missing_gpus.retain(|gpu| gpu.uuid != uuid);
         let was_withheld = self.withheld.remove(&uuid).is_some();
-        let is_it = |gpu: &&mut Gpu| gpu.uuid == uuid && gpu.is_present() && (was_withheld || gpu.is_faulty_at(level));
-        for gpu in self.gpus.iter_mut().filter(is_it) {
-            (gpu.health, gpu.xid) = (GpuHealth::Ok, 0);
-            RELEASED.clone_into(&mut gpu.reason);
+        self.withheld_causes.remove(&uuid);
+        for gpu in &mut self.gpus {
+            if gpu.uuid == uuid && gpu.is_present() && (was_withheld || gpu.is_faulty_at(level)) {
+                gpu.health = GpuHealth::Ok;
+                gpu.xid = 0;
+                RELEASED.clone_into(&mut gpu.reason);
+                gpu.recorded_cause = released;
+            }
         }
     }
 }

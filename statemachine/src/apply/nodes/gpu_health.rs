@@ -29,6 +29,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, change: &GpuHealthChan
             gpu.health = change.health;
             gpu.xid = change.xid;
             gpu.reason = clip(&change.reason);
+            gpu.recorded_cause = change.cause;
         }
         node.value.withhold();
     });

@@ -19,7 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::remove::{REMOVED, forget_class};
+use super::remove::forget_class;
 use super::{missing_gpus, rename};
 use crate::apply::interning::is_slug;
 use crate::apply::leases::report;
@@ -29,7 +29,6 @@ use crate::command::*;
 use crate::id::*;
 use crate::jobs::lease::Ruling;
 use crate::nodes::fit::{MAX_GPUS, cores_of};
-use crate::nodes::status::RELEASED;
 use crate::record::*;
 use crate::state::State;
 
@@ -267,7 +266,9 @@ fn kept(state: &State, gpu: &Gpu, facts: &GpuFacts) -> Option<Gpu> {
         // The GPU fell off the bus and answers again: it stays out of use until the node boots.
         GpuHealth::Gone if is_known && !gpu.has_left() => Some(Gpu { health: GpuHealth::Quarantined, ..gpu.clone() }),
         // An operator returned the GPU to service despite a fault that the agent still reports.
-        GpuHealth::Ok if is_known && gpu.reason == RELEASED && facts.health != GpuHealth::Ok => Some(gpu.clone()),
+        GpuHealth::Ok if is_known && gpu.cause() == GpuCause::Released && facts.health != GpuHealth::Ok => {
+            Some(gpu.clone())
+        }
         _ => None,
     }
 }
@@ -362,7 +363,8 @@ impl Slots {
         let records = self.gpus.into_iter().map(|gpu| match gpu {
             SlotGpu::Gone(gpu) => Gpu {
                 health: GpuHealth::Gone,
-                reason: Gpu::VANISHED.into(),
+                reason: wording::VANISHED.into(),
+                recorded_cause: state.storable_cause(GpuCause::Left),
                 numa: if usize::from(gpu.numa) < domains { gpu.numa } else { 0 },
                 ..gpu
             },
@@ -374,6 +376,11 @@ impl Slots {
                 health: kept.as_ref().map_or(facts.health, |old| old.health),
                 reason: crate::text::clip(kept.as_ref().map_or(&facts.reason, |old| &old.reason)),
                 xid: kept.as_ref().map_or(0, |old| old.xid),
+                recorded_cause: match &kept {
+                    Some(old) => old.recorded_cause,
+                    None if facts.reason.is_empty() => None,
+                    None => state.storable_cause(wording::registered_gpu_cause(&facts.reason)),
+                },
             },
         });
         records.collect()
@@ -385,12 +392,14 @@ impl Slots {
 /// Marks GPUs that this node registers as Gone on the nodes that had them.
 fn take_gpus_over(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNode, known: Option<NodeId>) {
     let mut left = BTreeSet::new();
+    let cause = state.storable_cause(GpuCause::Left);
     for gpu in &register.gpus {
         let Some((other, slot)) = elsewhere(state, gpu.uuid, known) else { continue };
         state.nodes.update(&other, |node| {
             if let Some(gpu) = node.value.gpus.get_mut(slot) {
                 gpu.health = GpuHealth::Gone;
-                gpu.reason = format!("{}{}", Gpu::MOVED, register.name);
+                gpu.reason = format!("{}{}", wording::MOVED, register.name);
+                gpu.recorded_cause = cause;
             }
         });
         state.index.gpus.remove(&gpu.uuid);
@@ -415,14 +424,15 @@ fn intern_class(state: &mut State, class: Class) -> ClassId {
 /// The node's initial admin state. A removed node stays drained until an operator resumes it, unless it has a
 /// certificate: its old one is revoked, so it must have been invited again.
 fn admin_of(state: &State, register: &RegisterNode, old: Option<&Node>) -> NodeAdmin {
-    let removed = NodeAdmin::Out { reason: REMOVED.to_owned(), evict_ms: None, back_ms: 0 };
+    let removed = state.out_of_service(OutCause::Removed, REMOVED);
     let admin = match old {
-        Some(old) if old.admin.is_revoked() => removed.clone(),
+        Some(old) if old.admin.is_revoked() => removed,
         Some(old) => restore::heard(old.admin.clone()),
-        None if state.was_removed(&register.name) => removed.clone(),
+        None if state.was_removed(&register.name) => removed,
         None => NodeAdmin::Ready,
     };
-    if admin == removed && register.key != MachineKey::NONE { NodeAdmin::Ready } else { admin }
+    let is_removed = admin.cause() == Some(OutCause::Removed) && matches!(admin, NodeAdmin::Out { evict_ms: None, .. });
+    if is_removed && register.key != MachineKey::NONE { NodeAdmin::Ready } else { admin }
 }
 
 /// Writes the node's record in its new epoch. Also returns whether the machine has booted since the last registration.
@@ -464,6 +474,8 @@ fn write_node(
         key: register.key,
         enforced: register.enforced.clone(),
         withheld: old.as_ref().map(|old| old.value.withheld.clone()).unwrap_or_default(),
+        withheld_causes: old.as_ref().map(|old| old.value.withheld_causes.clone()).unwrap_or_default(),
+        fence_failed_wall_ms: old.as_ref().and_then(|old| old.value.fence_failed_wall_ms),
         devices: register.devices.clone(),
         linked: register.linked.clone(),
         last_outage: old.as_ref().and_then(|old| old.value.last_outage),

@@ -3,8 +3,6 @@
 //!
 //! Refuses NOT_FOUND, CONFLICT (a job has not ended there), LIMIT. Emits the end of the node's keys.
 
-pub use vocabulary::compat::REMOVED;
-
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Code, Rejection, Reply};
 use crate::event::Change;

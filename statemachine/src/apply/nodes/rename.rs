@@ -4,14 +4,14 @@
 use crate::apply::restore;
 use crate::command::RegisterNode;
 use crate::id::NodeId;
-use crate::nodes::fit::{RENAMED, is_unfit};
 use crate::record::{MissingGpu, Node, NodeAdmin};
 use crate::state::State;
 
 /// The previous record of a node that registers under a new name. `known` is the node that has the new name.
 pub(crate) fn former(state: &State, register: &RegisterNode, known: Option<NodeId>) -> Option<Node> {
-    let is_left = |node: &Node| matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason.starts_with(RENAMED));
-    if state.meta.level < 2 || known.and_then(|id| state.nodes.get(&id)).is_some_and(|node| !is_left(&node.value)) {
+    if state.meta.level < 2
+        || known.and_then(|id| state.nodes.get(&id)).is_some_and(|node| !node.value.admin.is_renamed())
+    {
         return None;
     }
     let own = state.nodes_of_machine(register.machine_id).map(|(_, node)| node).filter(|node| node.key == register.key);
@@ -21,7 +21,7 @@ pub(crate) fn former(state: &State, register: &RegisterNode, known: Option<NodeI
 pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
     let admin = restore::heard(former.admin.clone());
     // The agent reports problems that it detects itself again, so those are not carried over.
-    if matches!(&admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason)) && !admin.is_revoked() {
+    if admin != NodeAdmin::Ready && !admin.is_unfit() && !admin.is_revoked() {
         state.set_admin(id, admin);
         state.nodes.update(&id, |node| node.value.history.service.clone_from(&former.history.service));
     }
@@ -31,6 +31,7 @@ pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
     state.nodes.update(&id, |node| {
         let node = &mut node.value;
         node.withheld.clear();
+        node.withheld_causes.clear();
         let is_absent = |missing: &&MissingGpu| node.gpus.iter().all(|gpu| gpu.uuid != missing.uuid);
         node.missing_gpus = former.missing_gpus.iter().filter(is_absent).cloned().collect();
         for (slot, gpu) in node.gpus.iter_mut().enumerate().filter(|(_, gpu)| gpu.is_present()) {
@@ -39,8 +40,13 @@ pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
             let Some(old) = former.gpus.iter().find(|old| old.uuid == gpu.uuid).or(by_slot) else { continue };
             if let Some(reason) = former.withheld.get(&old.uuid) {
                 node.withheld.insert(gpu.uuid, reason.clone());
+                if let Some(cause) = former.withheld_causes.get(&old.uuid) {
+                    node.withheld_causes.insert(gpu.uuid, *cause);
+                }
             } else if old.is_faulty_at(state.meta.level) && former.boot_id == node.boot_id {
-                (gpu.health, gpu.xid) = (old.health, old.xid);
+                gpu.health = old.health;
+                gpu.xid = old.xid;
+                gpu.recorded_cause = old.recorded_cause;
                 gpu.reason.clone_from(&old.reason);
             }
         }

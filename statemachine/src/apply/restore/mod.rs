@@ -38,8 +38,6 @@ pub(super) mod confirmation;
 mod extensions;
 pub(super) mod reconcile;
 
-use vocabulary::compat::NOT_REGISTERED_SINCE_RESTORE;
-
 use super::federation::{host, lend};
 use super::kv::session;
 use crate::command::context::{Ctx, DONE};
@@ -151,10 +149,7 @@ fn distrust_nodes(state: &mut State, ctx: &mut Ctx<'_>) {
     for id in nodes {
         state.nodes.update(&id, |node| node.value.begin_generation());
         if state.nodes.get(&id).is_some_and(|node| node.value.admin == NodeAdmin::Ready) {
-            state.set_admin(
-                id,
-                NodeAdmin::Out { reason: NOT_REGISTERED_SINCE_RESTORE.into(), evict_ms: None, back_ms: 0 },
-            );
+            state.set_admin(id, state.out_of_service(OutCause::Restore, wording::NOT_REGISTERED_SINCE_RESTORE));
         }
         state.show_node(ctx, id);
     }
@@ -179,7 +174,7 @@ fn end_watches(state: &mut State, ctx: &mut Ctx<'_>) {
 /// A node's admin state after its agent registers: ready again if only the restore had taken it out of service.
 pub(super) fn heard(admin: NodeAdmin) -> NodeAdmin {
     match admin {
-        NodeAdmin::Out { reason, evict_ms: None, .. } if reason == NOT_REGISTERED_SINCE_RESTORE => NodeAdmin::Ready,
+        NodeAdmin::Out { evict_ms: None, .. } if admin.cause() == Some(OutCause::Restore) => NodeAdmin::Ready,
         other => other,
     }
 }

@@ -35,7 +35,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, history: &History) -> 
     for part in &history.parts {
         while budget > 0 && state.needs_task_for(part) {
             budget -= 1;
-            lend::begin_towards(state, ctx, part.job);
+            lend::begin_next_task_towards(state, ctx, part.job);
         }
         if state.jobs.contains(&part.job) && state.is_interested_in(part) {
             learn(state, ctx, history, part);
@@ -56,7 +56,7 @@ fn learn(state: &mut State, ctx: &mut Ctx<'_>, history: &History, part: &PastPar
         state.change_job(ctx, id, |state, ctx| {
             state.supersede(ctx, id);
             if state.jobs.get(&id).is_some_and(|job| job.value.lending().is_some_and(|it| it.loan.is_some())) {
-                lend::close(state, id, SUPERSEDED);
+                lend::close_loan(state, id, SUPERSEDED);
             }
             if !is_guest && state.is_live(id) {
                 count_attempt(state, ctx, part);
@@ -295,10 +295,13 @@ impl State {
     /// Discards the job's recovered state. An attempt with a deferred result then counts as lost.
     fn drop_recovered(&mut self, id: JobId, reason: &str) {
         if self.recovered(id).and_then(Recovered::result).is_some() {
+            let cause = self.storable_cause(VerdictCause::Other);
             self.tasks.update(&TaskKey::only(id), |task| {
                 task.value.used.lost = task.value.used.lost.saturating_add(1);
                 if let Some(row) = task.value.attempts.back_mut() {
-                    (row.verdict, row.text) = (VerdictKind::Lost, reason.to_owned());
+                    row.verdict = VerdictKind::Lost;
+                    reason.clone_into(&mut row.text);
+                    row.recorded_cause = cause;
                 }
             });
         }

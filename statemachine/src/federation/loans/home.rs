@@ -138,6 +138,9 @@ impl State {
         if self.meta.level < 4 {
             statement.news.iter_mut().flat_map(|news| &mut news.tried).for_each(|tried| tried.gpu_milli = 0);
         }
+        if self.meta.level < 7 {
+            statement.news.iter_mut().flat_map(|news| &mut news.tried).for_each(|tried| tried.recorded_cause = None);
+        }
         statement.holdings.take_if(|_| !self.meta.federation.asking.contains(name));
         if let Some(Holdings { guests, has_more, .. }) = &mut statement.holdings {
             guests.retain(|(loan, job)| self.may_adopt(*job, *loan));

@@ -180,6 +180,7 @@ impl State {
                 text: row.text.clone(),
                 consumed: row.consumed,
                 gpu_milli: row.gpu_milli,
+                recorded_cause: row.recorded_cause,
             }
         });
         let live = self.lease_of(guest.job).and_then(|token| {

@@ -58,7 +58,7 @@ impl State {
             }
             ExitCause::GpuFault => (VerdictKind::GpuFault, format!("{text} after a GPU fault{on_node}")),
         };
-        Ruling::new(kind, text).on(node).with_exit(bad.exit)
+        Ruling::new(kind, text).caused_by(VerdictCause::Rank(rank)).on(node).with_exit(bad.exit)
     }
 
     /// Whether the first rank has exited, and the job ends with it.

@@ -1,13 +1,11 @@
 //! The first verdict on an attempt that did not start.
 
-use vocabulary::compat::RETRIED;
-
 use crate::command::context::Ctx;
 use crate::command::{LaunchFault, Rejection, stale};
 use crate::id::{NodeId, Token};
 use crate::jobs::lease::Ruling;
 use crate::jobs::retry::jitter;
-use crate::record::{NodeAdmin, VerdictKind};
+use crate::record::{NodeAdmin, OutCause, VerdictCause, VerdictKind, wording};
 use crate::state::State;
 use crate::text::clip;
 
@@ -25,11 +23,15 @@ pub(crate) fn launch_failed(
         LaunchFault::Job => VerdictKind::LaunchJob,
         LaunchFault::Node => VerdictKind::LaunchNode,
     };
-    let no_account = fault == LaunchFault::Node && state.is_of_account(why);
+    let cause = match fault {
+        LaunchFault::Job => VerdictCause::Other,
+        LaunchFault::Node => wording::node_fault_cause(why),
+    };
+    let no_account = state.is_of_account(cause);
     if no_account {
         state.note_no_account(token, node);
     }
-    state.decide(ctx, token, Ruling::new(kind, why).on(node).permanent(is_permanent))?;
+    state.decide(ctx, token, Ruling::new(kind, why).caused_by(cause).on(node).permanent(is_permanent))?;
     if fault == LaunchFault::Node && !no_account {
         state.blame_launch(ctx, token, node, why);
     }
@@ -90,11 +92,13 @@ impl State {
         let jobs = jobs.join(", ");
         let admin = if self.meta.level < 2 {
             let reason = format!("launches of {limit} different jobs failed by its fault: {jobs}");
-            NodeAdmin::Out { reason, evict_ms: None, back_ms: 0 }
+            NodeAdmin::Out { reason, evict_ms: None, back_ms: 0, recorded_cause: None }
         } else {
-            let reason = format!("jobs {jobs} could not be started here, the last one: {why}; {RETRIED}");
+            let reason =
+                format!("jobs {jobs} could not be started here, the last one: {why}; it is tried again by itself");
             let back_ms = self.meta.clock_ms.saturating_add(LAUNCH_FAILURE_COOLDOWN_MS);
-            NodeAdmin::Out { reason: clip(&reason), evict_ms: None, back_ms }
+            let recorded_cause = self.storable_cause(OutCause::LaunchFailures);
+            NodeAdmin::Out { reason: clip(&reason), evict_ms: None, back_ms, recorded_cause }
         };
         self.set_admin(node, admin);
         self.show_node(ctx, node);

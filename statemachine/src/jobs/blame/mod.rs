@@ -10,7 +10,6 @@ mod time_limit;
 
 use planted::{Bug, planted};
 
-use super::retry::REQUEUED_BY;
 use crate::command::context::Ctx;
 use crate::id::{NodeId, Token};
 use crate::record::*;
@@ -46,24 +45,26 @@ impl State {
             for_turn: false,
             text: String::new(),
             in_vain: false,
+            recorded_cause: self.storable_cause(VerdictCause::Other),
         });
         let verdict = self.review_time_limit(lease, verdict);
         if let Some(evidence) = self.excuse(lease, &verdict) {
             return (self.blame_infrastructure(lease, verdict, evidence), Some(evidence));
         }
-        // A guest may be stopped only to return it home, so its completed work still counts.
-        let is_stopped = |job: &Job| self.is_stopped(job) && job.origin().is_none();
-        // A script that ends with a requeue of its own job may exit before the signal arrives.
-        let is_requeued_by_owner = |job: &Job| {
-            self.meta.level >= 3
-                && verdict.text.strip_prefix(REQUEUED_BY).is_some_and(|by| by.trim_start() == self.user_name(job.user))
-        };
-        let stands = self
-            .jobs
-            .get(&lease.task.job)
-            .is_some_and(|job| is_stopped(&job.value) || is_requeued_by_owner(&job.value));
+        let stands =
+            self.jobs.get(&lease.task.job).is_some_and(|job| self.stands_despite_success(&job.value, &verdict));
         let verdict = if stands { verdict } else { soften(lease, verdict) };
         (self.review_memory(lease, verdict), None)
+    }
+
+    /// Whether a preemption stays one although all ranks have finished their work.
+    fn stands_despite_success(&self, job: &Job, verdict: &Verdict) -> bool {
+        // A guest may be stopped only to return it home, so its completed work still counts.
+        if self.is_stopped(job) && job.origin().is_none() {
+            return true;
+        }
+        // A script that ends with a requeue of its own job may exit before the signal arrives.
+        self.meta.level >= 3 && verdict.is_requeue_by_owner(self.user_name(job.user))
     }
 
     /// A script may outlive a process that was killed for lack of memory, and exit with 0. That process may have been a
@@ -74,6 +75,7 @@ impl State {
                 kind: VerdictKind::Failed,
                 exit: Some(Exit { code: 0, signal: SIGKILL }),
                 text: format!("rank {rank} lost a process for lack of memory"),
+                recorded_cause: self.storable_cause(VerdictCause::Rank(rank)),
                 ..verdict
             },
             _ => verdict,
@@ -155,7 +157,13 @@ impl State {
             _ => VerdictKind::Lost,
         };
         let node = node_of(rank).filter(|_| finding != Finding::SharedStall);
-        Verdict { kind, node, text: clip(&format!("{cause}: {}", verdict.text)), ..verdict }
+        Verdict {
+            kind,
+            node,
+            text: clip(&format!("{cause}: {}", verdict.text)),
+            recorded_cause: self.storable_cause(VerdictCause::Other),
+            ..verdict
+        }
     }
 }
 

@@ -13,7 +13,6 @@
 //! real time, which is cluster time plus those pauses.
 
 use crate::jobs::lease::Ruling;
-use crate::jobs::retry::REQUEUED_BY;
 use crate::record::*;
 use crate::state::State;
 use crate::text::clip;
@@ -34,14 +33,15 @@ impl State {
         let ruling = match verdict.kind {
             VerdictKind::TimedOut => self.exit_before_limit(lease, &verdict).or_else(|| self.loss_before_limit(lease)),
             VerdictKind::Failed if verdict.exit.is_some() => self.limit_before_crash(lease),
-            VerdictKind::Preempted if !verdict.text.starts_with(REQUEUED_BY) => self.limit_before_interruption(lease),
+            VerdictKind::Preempted if !verdict.cause().is_requeue() => self.limit_before_interruption(lease),
             VerdictKind::Lost | VerdictKind::GpuFault if verdict.node.is_some() => {
                 self.limit_before_loss(lease, &verdict)
             }
             _ => None,
         };
-        let Some(Ruling { kind, exit, node, text, .. }) = ruling else { return verdict };
-        Verdict { kind, exit, node, text: clip(&text), preemptor: None, for_turn: false, ..verdict }
+        let Some(Ruling { kind, exit, node, text, cause, .. }) = ruling else { return verdict };
+        let recorded_cause = self.storable_cause(cause);
+        Verdict { kind, exit, node, text: clip(&text), recorded_cause, preemptor: None, for_turn: false, ..verdict }
     }
 
     /// The cluster time at which the attempt reaches its limit.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::outcome::VerdictKind;
 use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::record::{Amounts, Devices, Exit, GpuShare, IdleWarning, Server};
+use crate::record::{Amounts, Devices, Exit, GpuShare, IdleWarning, Server, VerdictCause};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -242,6 +242,9 @@ pub struct Verdict {
     /// Another attempt would end the same way, so there is none.
     #[serde(with = "Extension::<12>")]
     pub in_vain: bool,
+    /// `None` below feature level 7. Read it through [`Verdict::cause`].
+    #[serde(with = "Extension::<237>")]
+    pub recorded_cause: Option<VerdictCause>,
 }
 
 /// A lease's resources on one node.

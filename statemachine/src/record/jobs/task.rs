@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::outcome::{EndCause, Exit};
 use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::record::{Consumption, GuestLocation, TaskOutcome, VerdictKind, Versioned};
+use crate::record::{Consumption, GuestLocation, TaskOutcome, VerdictCause, VerdictKind, Versioned};
 
 /// A task's record. It exists from the time the task first leaves PENDING until its job leaves memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,6 +134,9 @@ pub struct AttemptRow {
     /// What it was granted on all nodes together. Zero for `HostResources::Exact`, where the request determines it.
     #[serde(with = "Extension::<209>")]
     pub cores_and_mem_mib: (u32, u64),
+    /// `None` if it ended below feature level 7, here or in a partner. Read it through [`AttemptRow::verdict_cause`].
+    #[serde(with = "Extension::<238>")]
+    pub recorded_cause: Option<VerdictCause>,
 }
 
 impl AttemptRow {

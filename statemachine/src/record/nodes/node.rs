@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-pub use vocabulary::compat::ACCESS_REVOKED;
 
 use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::record::{DeviceLinks, Devices, GpuShare, MissingGpu, NodeHistory};
+use crate::record::{DeviceLinks, Devices, GpuCause, GpuShare, MissingGpu, NodeHistory, OutCause};
 
 /// What registration and health reports change about a node. Grants rewrite `Alloc` only, which is smaller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +67,12 @@ pub struct Node {
     pub missing_gpus: Vec<MissingGpu>,
     #[serde(with = "Extension::<220>")]
     pub history: NodeHistory,
+    /// For the GPUs in `withheld`, except those withheld below feature level 7.
+    #[serde(with = "Extension::<235>")]
+    pub withheld_causes: BTreeMap<GpuUuid, GpuCause>,
+    /// When the last call of the fence program ended, if it failed.
+    #[serde(with = "Extension::<240>")]
+    pub fence_failed_wall_ms: Option<i64>,
 }
 
 /// A period without heartbeats, in cluster time.
@@ -167,8 +172,10 @@ impl Node {
         let name = &self.name;
         for (slot, gpu) in self.gpus.iter_mut().enumerate().filter(|(_, gpu)| gpu.is_present()) {
             if let Some(reason) = self.withheld.get(&gpu.uuid) {
-                (gpu.health, gpu.xid) = (GpuHealth::Quarantined, 0);
-                gpu.reason = vocabulary::compat::manual_quarantine(reason, name, slot);
+                gpu.health = GpuHealth::Quarantined;
+                gpu.xid = 0;
+                gpu.reason = format!("{reason}; ares gpu release {name}:{slot} brings it back");
+                gpu.recorded_cause = self.withheld_causes.get(&gpu.uuid).copied();
             }
         }
     }
@@ -177,7 +184,7 @@ impl Node {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeAdmin {
     Ready,
-    /// Gets no new work; the reason names the cause and the operator.
+    /// Gets no new work.
     Out {
         reason: String,
         /// The cluster time at which remaining jobs are requeued; `None` if they may finish or were already evicted.
@@ -185,6 +192,9 @@ pub enum NodeAdmin {
         /// Cluster time at which the node takes work again by itself; 0 = only when an operator resumes it.
         #[serde(with = "Extension::<3>")]
         back_ms: u64,
+        /// `None` below feature level 7. Read it through [`NodeAdmin::cause`].
+        #[serde(with = "Extension::<231>")]
+        recorded_cause: Option<OutCause>,
     },
 }
 
@@ -195,11 +205,6 @@ impl NodeAdmin {
             NodeAdmin::Ready => None,
             NodeAdmin::Out { reason, .. } => Some(reason),
         }
-    }
-
-    /// Whether the machine's certificate is revoked, so that resuming the node is not enough to bring it back.
-    pub fn is_revoked(&self) -> bool {
-        matches!(self, NodeAdmin::Out { reason, .. } if reason == ACCESS_REVOKED)
     }
 }
 
@@ -213,20 +218,19 @@ pub struct Gpu {
     pub health: GpuHealth,
     pub reason: String,
     pub xid: u16,
+    /// `None` below feature level 7, and may be without a reason. Read it through [`Gpu::cause`].
+    #[serde(with = "Extension::<233>")]
+    pub recorded_cause: Option<GpuCause>,
 }
 
 impl Gpu {
-    /// Reasons of GPUs that are gone without a fault.
-    pub(crate) const VANISHED: &str = "its UUID vanished";
-    pub(crate) const MOVED: &str = "registered by node ";
-
     pub fn name(&self) -> String {
         self.uuid.name(self.gpu_type.is_slice())
     }
 
     /// The node no longer registers the GPU, and only its slot is left.
     pub fn has_left(&self) -> bool {
-        !self.is_present() && (self.reason == Self::VANISHED || self.reason.starts_with(Self::MOVED))
+        !self.is_present() && self.cause() == GpuCause::Left
     }
 
     /// The GPU is in the node, whatever its health.
@@ -240,8 +244,8 @@ impl Gpu {
     }
 
     pub(crate) fn is_faulty_at(&self, level: u16) -> bool {
-        // A registration reports an XID only in the reason text.
-        let has_xid = self.xid != 0 || level >= 4 && self.reason.starts_with("XID ");
+        // A registration does not report the number of an XID.
+        let has_xid = self.xid != 0 || level >= 4 && self.cause() == GpuCause::Xid;
         self.health == GpuHealth::Quarantined || self.health == GpuHealth::DrainWhenIdle && has_xid
     }
 }

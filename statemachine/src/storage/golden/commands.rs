@@ -85,6 +85,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::ControlJob(_) => "control_job",
         Command::RemoveFiles(_) => "remove_files",
         Command::PinImage { .. } => "pin_image",
+        Command::RecordFencingFailure { .. } => "record_fencing_failure",
     }
 }
 
@@ -188,6 +189,7 @@ pub(super) fn commands() -> Vec<Command> {
             xid: 79,
             reason: "fell off".into(),
             end_lease: true,
+            cause: None,
         }),
         Command::Report(Report {
             node: NodeId(1),
@@ -214,7 +216,10 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Retain { bucket: 1 },
         Command::Mark,
         Command::Tick,
-        Command::NodeAdmin { node: NodeId(1), out: Some(NodeOut { reason: "why".into(), evict_in_ms: Some(2) }) },
+        Command::NodeAdmin {
+            node: NodeId(1),
+            out: Some(NodeOut { reason: "why".into(), evict_in_ms: Some(2), cause: None }),
+        },
         Command::Hold { job: JobId(1) },
         Command::Release { job: JobId(1) },
         Command::Requeue { job: JobId(1) },
@@ -298,7 +303,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::ShutOut(ShutOut::Replica { id: 1 << 60, key: MachineKey([7; 32]) }),
         Command::Note { subject: "cluster".into(), change: "copied".into() },
         Command::Txn(txn()),
-        Command::GpuAdmin { node: NodeId(1), gpu: GpuUuid([7; 16]), out: Some("fans".into()) },
+        Command::GpuAdmin { node: NodeId(1), gpu: GpuUuid([7; 16]), out: Some("fans".into()), cause: None },
         Command::SetLicense { name: "solver".into(), count: 300 },
         Command::SetPartition { name: "gpu".into(), partition: Some(partition()) },
         Command::Traced { rev: Revision(70_000) },
@@ -343,6 +348,7 @@ pub(super) fn commands() -> Vec<Command> {
         super::updates::set_reservation(),
         super::checkpoints::remove_files(),
         Command::PinImage { token: Token(300), pin: super::updates::image_pin() },
+        Command::RecordFencingFailure { node: NodeId(300) },
     ]
 }
 

@@ -91,6 +91,7 @@ fn news() -> GuestStatus {
         text: "why".into(),
         consumed: Consumption { cpu_ms: 5, ..Consumption::default() },
         gpu_milli: 0,
+        recorded_cause: None,
     };
     let (outcome, cause) = (Some(TaskOutcome::Failed), Some(EndCause::OutOfMemory));
     GuestStatus {

@@ -137,6 +137,7 @@ pub(super) fn attempt(verdict: VerdictKind) -> AttemptRow {
         stay: None,
         gpu_milli: 0,
         cores_and_mem_mib: (0, 0),
+        recorded_cause: None,
     }
 }
 
@@ -239,6 +240,7 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
             for_turn: true,
             text: "XID 79".into(),
             in_vain: false,
+            recorded_cause: None,
         }),
         master: Some(Master { node: NodeId(4), port: 29_500 }),
         parts: parts.map(part).into(),
@@ -266,6 +268,7 @@ pub(super) fn node(admin: NodeAdmin, kill: KillStrength) -> Node {
         health,
         reason: "r".into(),
         xid: 79,
+        recorded_cause: None,
     };
     Node {
         name: "n1".into(),
@@ -291,6 +294,8 @@ pub(super) fn node(admin: NodeAdmin, kill: KillStrength) -> Node {
         withheld: Default::default(),
         probation: Default::default(),
         fence_status: Default::default(),
+        withheld_causes: Default::default(),
+        fence_failed_wall_ms: None,
         last_outage: None,
         driver: String::new(),
         missing_gpus: Vec::new(),

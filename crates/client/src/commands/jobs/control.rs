@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 
 use proto::{Client, v1};
-use vocabulary::{Verdict, compat};
+use vocabulary::Verdict;
 
 use super::holds::Review;
 use crate::array;
@@ -326,8 +326,8 @@ async fn name(client: &Client, job: JobRef) -> String {
 }
 
 /// After a restore, an attempt that the backup doesn't know may still run on a node whose agent has not come back.
-fn warn_after_restore(job: JobRef, reason: &str) {
-    if compat::is_restore_hold(reason) {
+fn warn_after_restore(job: JobRef, before: &v1::Job) {
+    if before.restore_hold() == v1::RestoreHold::Unreported {
         eprintln!(
             "Job {job} may run twice: it could still be running on a node that has not reconnected since the \
              restore. Left on hold, it would start automatically once that is ruled out."
@@ -353,16 +353,16 @@ fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
 
 /// Explains why a released job cannot start yet, from its state `before` and `after` the release.
 fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String> {
-    if after.reason == vocabulary::pending::RESTORE_UNCONFIRMED {
+    if after.restore_hold() == v1::RestoreHold::Unconfirmed {
         return Some(format!("is released, but stays {} with ares backup confirm", after.reason));
     }
-    if compat::is_restore_hold(&after.reason) {
+    if after.restore_hold() == v1::RestoreHold::Unreported {
         let then = format!(
             "If nothing from before the restore is still running, run ares release {job} again to end that hold now"
         );
         return Some(format!("is released, but stays {}. {then}", after.reason));
     }
-    warn_after_restore(job, &before.reason);
+    warn_after_restore(job, before);
     begins(before, jiff::Timestamp::now().as_millisecond()).map(|begins| format!("may start at {begins} or later"))
 }
 

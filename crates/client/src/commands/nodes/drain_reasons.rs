@@ -17,7 +17,7 @@ pub(super) fn stated(node: &v1::Node) -> &str {
 
 /// Says which reason a command has replaced or cleared, if any.
 pub(super) fn former(before: &v1::Node) -> Option<String> {
-    let is_lost = before.state == NodeState::Out && !before.reason.starts_with(DEFAULT_REASON);
+    let is_lost = before.state == NodeState::Out && before.drain_reason() != DEFAULT_REASON;
     let reason = Some(stated(before)).filter(|reason| !reason.is_empty()).unwrap_or(&before.reason);
     is_lost.then(|| format!("It was out of service for \"{reason}\"."))
 }

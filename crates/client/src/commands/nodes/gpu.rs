@@ -55,7 +55,15 @@ fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
 
 async fn set_admin(client: &Client, node: &v1::Node, uuid: &str, out_reason: String) -> Result<(), Failure> {
     let (request_id, gpu_uuid) = (proto::request_id(), uuid.to_owned());
-    client.set_gpu_admin(v1::SetGpuAdminRequest { request_id, node: node.name.clone(), gpu_uuid, out_reason }).await?;
+    client
+        .set_gpu_admin(v1::SetGpuAdminRequest {
+            request_id,
+            node: node.name.clone(),
+            gpu_uuid,
+            out_reason,
+            for_reset: false,
+        })
+        .await?;
     Ok(())
 }
 

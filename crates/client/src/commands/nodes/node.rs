@@ -6,7 +6,6 @@ use std::time::Duration;
 use api_model::view;
 use proto::error::{DetailedError, detailed};
 use proto::{Client, reason, v1};
-use vocabulary::compat::{self, HOST_IS_ALIVE};
 use vocabulary::text::gpu_repair_advice;
 use vocabulary::text::memory_available;
 use vocabulary::{Cause, GpuHealth, NodeState};
@@ -157,14 +156,16 @@ fn devices(node: &v1::Node) -> Option<String> {
 
 /// The remark on a silent node's jobs, which wait for lease expiry or `confirm-dead`.
 fn left_behind(node: &v1::Node) -> Option<String> {
-    let is_silent = node.state == NodeState::Silent || node.reason.contains(compat::AGENT_SILENT);
-    let jobs = counted(Some(node.leases).filter(|left| *left > 0 && is_silent)?, "job");
+    let is_silent = node.state == NodeState::Silent || node.is_silent;
+    if !is_silent || node.leases == 0 {
+        return None;
+    }
+    let jobs = counted(node.leases, "job");
     let name = &node.name;
-    Some(match node.reason.contains(HOST_IS_ALIVE) {
-        true => {
-            format!("once no job process is left there, run ares node confirm-dead {name} to let its {jobs} restart")
-        }
-        false => format!("if the node is dead, ares node confirm-dead {name} lets its {jobs} start elsewhere"),
+    Some(if node.is_host_alive {
+        format!("once no job process is left there, run ares node confirm-dead {name} to let its {jobs} restart")
+    } else {
+        format!("if the node is dead, ares node confirm-dead {name} lets its {jobs} start elsewhere")
     })
 }
 
@@ -177,7 +178,7 @@ fn draining(node: &v1::Node) -> Option<String> {
 
 /// What brings a node back that is out of service; `None` if it comes back by itself, or its reason says how.
 fn way_back(node: &v1::Node) -> Option<String> {
-    (node.state == NodeState::Out && !compat::explains_recovery(&node.reason))
+    (node.out_cause() == v1::OutCause::Operator)
         .then(|| format!("ares node resume {} returns it to service", node.name))
 }
 
@@ -296,14 +297,18 @@ fn still_out(node: &v1::Node) -> Option<String> {
     })
 }
 
+/// The reason of a GPU that an operator took out already says how it comes back.
+fn needs_repair(gpu: &v1::Gpu) -> bool {
+    match gpu.cause() {
+        v1::GpuCause::Xid => gpu.health == GpuHealth::Quarantined || gpu.health == GpuHealth::DrainWhenIdle,
+        v1::GpuCause::Agent => gpu.health == GpuHealth::Quarantined,
+        v1::GpuCause::Operator | v1::GpuCause::Reset | v1::GpuCause::Left | v1::GpuCause::Unspecified => false,
+    }
+}
+
 /// What brings GPUs back into service; `None` if they come back by themselves.
 fn remedy(node: &v1::Node) -> Option<String> {
-    let has_error = |gpu: &v1::Gpu| {
-        gpu.health == GpuHealth::Quarantined || gpu.health == GpuHealth::DrainWhenIdle && gpu.reason.contains("XID")
-    };
-    // An operator took it out, and its reason says how it comes back.
-    let is_manual = |gpu: &v1::Gpu| compat::is_manual_quarantine(&gpu.reason);
-    if node.gpus.iter().any(|gpu| has_error(gpu) && !is_manual(gpu)) {
+    if node.gpus.iter().any(needs_repair) {
         return Some(gpu_repair_advice(&node.name));
     }
     let is_gone = node.gpus.iter().any(|gpu| gpu.health == GpuHealth::Gone);
@@ -535,7 +540,7 @@ async fn test_fencing(mut client: Client, node: String) -> Result<NodeChange, Fa
     const TEST_TIMEOUT: Duration = Duration::from_secs(90);
     allow_slow_response(&mut client, TEST_TIMEOUT);
     client.test_fencing(v1::TestFencingRequest { node: node.clone() }).await?;
-    let also = Some(format!("Once it has booted again, run ares node resume {node}."));
+    let also = vec![format!("Once it has booted again, run ares node resume {node}.")];
     Ok(NodeChange { node, what: "went down: fencing works".to_owned(), also })
 }
 
@@ -560,25 +565,22 @@ mod tests {
             let (name, state, reason) = ("n7".into(), state.into(), reason.into());
             v1::Node { name, state, reason, leases, ..Default::default() }
         };
-        let behind = |state: &str, reason: &str, leases| left_behind(&out_of_service(state, reason, leases));
-        assert_eq!((behind("READY", "", 2), behind("SILENT", "", 0), behind("OUT", "new fans", 1)), (None, None, None));
-        for (state, reason) in [("SILENT", ""), ("OUT", "new fans; its agent is silent")] {
-            let remark = behind(state, reason, 1).unwrap_or_default();
-            assert!(remark.contains("ares node confirm-dead n7 lets its 1 job start elsewhere"), "{remark}");
+        let left = |state: &str, leases| out_of_service(state, "its machine lives; its agent is silent", leases);
+        for quiet in [left("READY", 2), left("SILENT", 0), left("OUT", 1)] {
+            assert_eq!(left_behind(&quiet), None);
         }
-        let remark =
-            behind("SILENT", &format!("not heard; {HOST_IS_ALIVE}: an agent waits there"), 1).unwrap_or_default();
+        for silent in [left("SILENT", 1), v1::Node { is_silent: true, ..left("OUT", 1) }] {
+            let remark = left_behind(&silent).unwrap_or_default();
+            assert!(remark.contains("dead, ares node confirm-dead n7 lets its 1 job start elsewhere"), "{remark}");
+        }
+        let remark = left_behind(&v1::Node { is_host_alive: true, ..left("SILENT", 1) }).unwrap_or_default();
         assert!(remark.contains("confirm-dead n7") && !remark.contains("dead,"), "{remark}");
-        let back = |state: &str, reason: &str| way_back(&out_of_service(state, reason, 0));
-        assert_eq!(
-            back("OUT", "new fans; its agent is silent").as_deref(),
-            Some("ares node resume n7 returns it to service")
-        );
-        let revoke_access = "shut out by an operator; ares invite lets it join again";
-        for reason in
-            ["DISK_FULL: no room", compat::REMOVED, revoke_access, "jobs 1 failed; it is tried again by itself"]
-        {
-            assert_eq!((back("OUT", reason), back("READY", "")), (None, None), "{reason}");
+        let back = |cause: v1::OutCause| {
+            way_back(&v1::Node { out_cause: cause.into(), ..out_of_service("OUT", "DISK_FULL", 0) })
+        };
+        assert_eq!(back(v1::OutCause::Operator).as_deref(), Some("ares node resume n7 returns it to service"));
+        for cause in [v1::OutCause::Agent, v1::OutCause::Removed, v1::OutCause::Revoked, v1::OutCause::LaunchFailures] {
+            assert_eq!(back(cause), None, "{cause:?}");
         }
         let remark = node("OUT", 1, Some(1_200_000)).unwrap_or_default();
         assert!(remark.starts_with("draining: 1 job left, to be requeued at ") && remark.ends_with("(in 20 min)"));

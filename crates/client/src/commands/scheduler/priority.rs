@@ -67,7 +67,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Remove { priority } => {
             let request = v1::RemovePriorityRequest { request_id: proto::request_id(), name: priority.clone() };
             let client = client(&global)?;
-            runtime()?.block_on(with_warnings(&client, async { Ok(client.remove_priority(request).await?) }))?;
+            runtime()?.block_on(with_warnings(&client, async {
+                Ok(proto::error::detailed(client.remove_priority(request)).await?)
+            }))?;
             done(&global, &priority, "is deleted")
         }
     }

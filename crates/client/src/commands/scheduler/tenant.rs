@@ -145,7 +145,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::List => list(&global),
         Verb::Remove { tenant } => {
             let request = v1::RemoveTenantRequest { request_id: proto::request_id(), name: tenant.clone() };
-            runtime()?.block_on(client(&global)?.remove_tenant(request))?;
+            runtime()?.block_on(proto::error::detailed(client(&global)?.remove_tenant(request)))?;
             done(&global, &tenant, "is deleted")
         }
     }

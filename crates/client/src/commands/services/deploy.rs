@@ -12,7 +12,6 @@ use crate::job::checks;
 use crate::job::notices::Accepted;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
 use crate::messages::accepted::print_warning;
-use crate::messages::pending_reason::plain;
 use crate::output::{self, Format};
 use crate::submit::args::DeployArgs;
 use crate::values::with_unit_ms;
@@ -50,7 +49,7 @@ pub(super) async fn run(follower: &Follower, args: DeployArgs, format: Format) -
     print_warning("WARNING", &reply.warning);
     accepted.print_warnings();
     if !reply.infeasible.is_empty() {
-        let message = format!("no instance can start: {}", plain(&reply.infeasible));
+        let message = format!("no instance can start: {}", reply.infeasible);
         if wait {
             return Err(Failure::new(FAILURE, message));
         }

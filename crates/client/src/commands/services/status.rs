@@ -5,7 +5,6 @@ use proto::{Client, v1};
 
 use crate::connect::calls::read_mode;
 use crate::exit::Failure;
-use crate::messages::pending_reason::plain;
 use crate::messages::resources::describe_shape;
 use crate::messages::why::row;
 use crate::output::humanize::{moment, quoted};
@@ -77,7 +76,7 @@ pub(super) async fn show(client: &Client, name: &ServiceName, format: Format) ->
                 && let Ok(job) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await
                 && !job.reason.is_empty()
             {
-                println!("{}", row("Waiting", &format!("job {job_id}: {}", plain(&job.reason))));
+                println!("{}", row("Waiting", &format!("job {job_id}: {}", job.reason)));
             }
             print_details(message, &service);
         }

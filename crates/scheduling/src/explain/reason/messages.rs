@@ -16,7 +16,21 @@ impl fmt::Display for Reason {
             Reason::NoNodes => f.write_str("no node has joined the cluster"),
             Reason::NoSuchGpuType { wanted, present } => no_such_type(f, wanted, present),
             Reason::Never { needs, lack } => never(f, needs, lack),
-            Reason::Constraint { needs, text, able, others, gone, short } if gone.is_empty() => {
+            // Counts would not help a user who took a constraint for a GPU type.
+            Reason::Constraint {
+                needs: Requirements { allowed: Some((0, _)), .. },
+                text,
+                has_labels: true,
+                gone,
+                ..
+            } if gone.is_empty() => {
+                write!(
+                    f,
+                    "no node satisfies {text}. Constraints match node labels (see ares nodes -o json); to request a \
+                     GPU type, use --gpu-type"
+                )
+            }
+            Reason::Constraint { needs, text, able, others, gone, short, .. } if gone.is_empty() => {
                 write!(
                     f,
                     "needs {}; {able} of these could run it, and {others} of the excluded nodes",
@@ -139,7 +153,7 @@ impl fmt::Display for Reason {
             Reason::CheckpointUnavailable { nodes } => {
                 write!(f, "on hold: its checkpoint is on unreachable nodes ({nodes})")
             }
-            Reason::RestoreUnconfirmed => f.write_str(vocabulary::pending::RESTORE_UNCONFIRMED),
+            Reason::RestoreUnconfirmed => f.write_str("on hold until an operator confirms the cluster's restore"),
             Reason::Reconciling { nodes } => {
                 write!(
                     f,
@@ -394,29 +408,4 @@ fn coming(ms: u64) -> String {
 
 fn plural(count: u32, one: &'static str, more: &'static str) -> &'static str {
     if count == 1 { one } else { more }
-}
-
-#[cfg(test)]
-mod tests {
-    use statemachine::JobId;
-    use statemachine::record::Holds;
-    use statemachine::spec::AfterKind;
-    use vocabulary::compat;
-
-    use super::Reason;
-
-    #[test]
-    fn clients_can_parse_pending_reasons() {
-        let held = |holds| Reason::Held { holds, ends_in_ms: None };
-        for reason in [
-            held(Holds { restore: true, ..Holds::default() }),
-            held(Holds { partners: true, ..Holds::default() }),
-            Reason::Reconciling { nodes: "n1".into() },
-        ] {
-            assert!(compat::is_restore_hold(&reason.to_string()), "{reason}");
-        }
-        assert!(compat::starts_soon(&Reason::Soon.to_string()));
-        let dependency = Reason::Dependency { first: (AfterKind::Ok, JobId(7)), parents: 1 };
-        assert_eq!(compat::awaited_job(&dependency.to_string()), Some("7"));
-    }
 }

@@ -31,6 +31,8 @@ pub enum Reason {
         needs: Requirements,
         /// The selection, as the job states it.
         text: String,
+        /// The selection has a --constraint.
+        has_labels: bool,
         able: u32,
         others: u32,
         /// Nodes of its --nodelist that were removed since it was submitted.
@@ -303,6 +305,15 @@ pub enum Shortfall {
 }
 
 impl Reason {
+    /// Whether a node or a partner may still run an attempt from before a restore, and no other hold comes first.
+    pub fn awaits_reports_after_restore(&self) -> bool {
+        match self {
+            Reason::Held { holds, .. } => (holds.restore || holds.partners) && !holds.user && !holds.launch,
+            Reason::Reconciling { .. } => true,
+            _ => false,
+        }
+    }
+
     /// The stable name.
     pub fn code(&self) -> &'static str {
         match self {
@@ -341,7 +352,7 @@ impl Reason {
             Reason::ArrayLimit { .. } => "ARRAY_LIMIT",
             Reason::Elsewhere { .. } => "ELSEWHERE",
             Reason::Lent { .. } => "LENT",
-            Reason::Soon => "SOON",
+            Reason::Soon => vocabulary::pending::SOON,
         }
     }
 

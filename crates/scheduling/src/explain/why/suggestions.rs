@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use statemachine::apply::would_accept;
-use statemachine::nodes::fit::{is_unfit, request_on};
+use statemachine::nodes::fit::request_on;
 use statemachine::nodes::network_domain::Topology;
 use statemachine::record::{Job, MILLI_PER_GPU, Node, NodeAdmin};
 use statemachine::spec::{HostResources, JobSpec, Shape};
@@ -389,7 +389,7 @@ fn flags(before: &Shape, shape: &Shape) -> String {
 /// Nodes that an operator could return to service.
 fn returns(state: &State) -> impl Iterator<Item = Alternative> + '_ {
     let out = |node: &Node| {
-        let is_out = matches!(&node.admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason));
+        let is_out = node.admin != NodeAdmin::Ready && !node.admin.is_unfit();
         is_out && !node.admin.is_revoked()
     };
     let nodes = state.nodes.iter().filter(move |(_, node)| out(&node.value)).take(MAX_RESUMES_TRIED);
