@@ -40,11 +40,11 @@ pub fn not_leader(leader: Option<&str>) -> Status {
     Status::with_error_details(reason::NOT_LEADER.code, message, details(reason::NOT_LEADER, metadata))
 }
 
-/// TLS_NEEDED. Clients of earlier releases go on to the next address if the text says "tcp connect error".
+/// TLS_NEEDED. Clients go on to the next address if the text says "tcp connect error".
 pub fn tls_needed() -> Status {
     refusal(
         reason::TLS_NEEDED,
-        "this cluster is secure: it takes plaintext, as release 0.1.0 sends it, only from the same machine (tcp connect error: no TLS)",
+        "this cluster is secure: it takes plaintext only from the same machine (tcp connect error: no TLS)",
     )
 }
 

@@ -81,7 +81,8 @@ impl Target {
         self.across.clone().unwrap_or_else(|| self.record_beside())
     }
 
-    /// This record applies even if `across` is set: a job that an earlier release started may use only this one, and a link may be replaced.
+    /// This record applies even if `across` is set: a job that an earlier release started may use only this one,
+    /// and a link may be replaced.
     fn record_beside(&self) -> PathBuf {
         self.parent.join(format!(".{}.fence", self.name))
     }

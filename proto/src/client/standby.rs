@@ -14,7 +14,7 @@ use super::Client;
 use crate::v1::WatchElectionsRequest;
 use crate::v1::agents_client::AgentsClient;
 
-/// The wait before a connection is opened. It doubles up to the maximum while the replica is down, or too old to announce.
+/// The wait before a connection is opened. It doubles up to the maximum while the replica is down.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 /// Standby connections are not urgent, so agents spread them over this many times their usual jitter.
@@ -76,7 +76,7 @@ impl Client {
     }
 
     /// Returns when the stream ends, or with an error if it did not open. The stream shares its connection with the
-    /// calls to this replica, which stays open even if the replica is too old to know the call.
+    /// calls to this replica.
     async fn watch_elections(&self, addr: &str) -> Result<(), Status> {
         let transport = self.transport(addr).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let mut elections = AgentsClient::new(transport).watch_elections(WatchElectionsRequest {}).await?.into_inner();

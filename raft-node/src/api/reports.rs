@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use proto::{error, v1};
+use proto::{error, reason, v1};
 use statemachine::State;
 use statemachine::accounting::{DEFAULT_REPORT_DAYS, Days, Grouping, WaitStats};
 use statemachine::auth::redaction::Reader;

@@ -112,7 +112,7 @@ fn pieces(attempts: Attempts, request: FetchFilesRequest) -> Pieces {
     stream::once(start).map_ok(|worker| stream::try_unfold(worker, next_piece)).try_flatten().boxed()
 }
 
-/// Sends what is there, since it may well be intact, and then fails. Released clients show the message of `INTERNAL`.
+/// Sends what is there, since it may well be intact, and then fails. Clients show the message of `INTERNAL`.
 fn unsynced(pieces: Pieces) -> Pieces {
     let flag = |mut piece: FilePiece| {
         piece.file.iter_mut().for_each(|file| file.unsynced = true);

@@ -56,7 +56,7 @@ pub enum Protocol {
 
 impl Protocol {
     fn busy(self, message: String) -> Status {
-        // Released clients retry a call to an agent only after UNAVAILABLE.
+        // Clients retry a call to an agent only after UNAVAILABLE.
         let is_for_agent = matches!(self, Self::Grpc(Some(rpc)) if rpc.takes_permit());
         let code = if is_for_agent { Code::Unavailable } else { reason::BUSY.code };
         error::retry_later(Reason { code, ..reason::BUSY }, message, RETRY_DELAY)

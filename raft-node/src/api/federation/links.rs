@@ -322,7 +322,7 @@ mod tests {
     #[tokio::test]
     async fn a_partner_is_refused_by_the_last_version_that_it_stated() {
         let place = statemachine::record::PartnerEndpoints::default();
-        let partner = Partner::new([1; 16], Default::default(), Vec::new(), place);
+        let partner = Partner::new([1; 16], statemachine::record::PairKey([2; 16]), Vec::new(), place);
         let link = PartnerLink::new("own", "east", &partner, None).unwrap();
         assert!(link.check_release().await.is_ok(), "silence is no evidence");
         for (version, is_served) in [("0.2.0", false), ("0.5.0", false), (vocabulary::release::PREVIOUS, true)] {

@@ -132,7 +132,7 @@ impl StallDetector {
         now_ms: u64,
     ) -> Option<StallChange> {
         let run_ms = state.meta.clock_ms.saturating_sub(lease.started_ms?);
-        let (silence, limits) = (self.silence(state, token, lease)?, state.stall_limits(lease.task.job)?);
+        let (silence, limits) = (self.silence(token, lease)?, state.stall_limits(lease.task.job)?);
         let milestones = Milestones::new(state, lease);
         let fresh = Watch { since_ms: now_ms, milestones, overdue_since_ms: None, outage_at_ms: None };
         let mut watch = before.copied().filter(|watch| watch.milestones == milestones).unwrap_or(fresh);
@@ -163,7 +163,7 @@ impl StallDetector {
     }
 
     fn witness(&self, state: &State, token: Token, lease: &Lease) -> Option<Witness> {
-        let (silence, limits) = (self.silence(state, token, lease)?, state.stall_limits(lease.task.job)?);
+        let (silence, limits) = (self.silence(token, lease)?, state.stall_limits(lease.task.job)?);
         let task = &state.tasks.get(&lease.task)?.value;
         // A job that was restarted into the same outage has had no chance to write.
         let excuse = task.attempts.back().and_then(|row| row.consumed.evidence);
@@ -180,7 +180,7 @@ impl StallDetector {
     }
 
     /// `None` unless every rank has exited or is in a recent sample.
-    fn silence(&self, state: &State, token: Token, lease: &Lease) -> Option<Silence> {
+    fn silence(&self, token: Token, lease: &Lease) -> Option<Silence> {
         let mut parts = Vec::new();
         for part in lease.parts.iter().filter(|part| !part.all_exited()) {
             let (at_ms, sample) = self.samples.get(&part.node)?;
