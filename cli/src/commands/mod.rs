@@ -27,7 +27,6 @@ use client::global::Global;
 use client::output::RequestedFormat;
 use client::submit::args::{DevArgs, RunArgs, SubmitArgs};
 use client::submit::job_file::ExpandedArgs;
-use client::submit::slurm_traits::SlurmTraits;
 
 use crate::daemon::{agent, backup, dev, doctor, gate, join, server, setup, stop_jobs};
 
@@ -231,12 +230,7 @@ impl Command {
     pub fn attach(&mut self, given: ExpandedArgs, global: &Global) -> Result<(), Failure> {
         let job = match self {
             Command::Submit(args) => &mut args.job,
-            Command::Run(args) => {
-                if args.srun {
-                    args.job.slurm = Some(SlurmTraits { whole_nodes: args.srun_exclusive });
-                }
-                &mut args.job
-            }
+            Command::Run(args) => &mut args.job,
             Command::Dev(args) => &mut args.job,
             Command::Service(args) => match args.job() {
                 Some(job) => job,

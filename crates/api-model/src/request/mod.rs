@@ -30,5 +30,5 @@ pub use service::{InstanceRange, ServiceOptions};
 pub use spec::{FIELD_FLAGS, FlagValue, Flags, field_key};
 pub use values::{
     Dependency, Items, JobInput, Mount, RankVariables, Warning, format_mount, format_price, is_boolean_word, item_line,
-    parse_price,
+    parse_device, parse_price,
 };

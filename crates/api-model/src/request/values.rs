@@ -170,7 +170,7 @@ pub(super) fn rank_variables() -> impl TypedValueParser<Value = RankVariables> {
 }
 
 /// Parses a device or license: `fpga:2`, or `fpga` for one.
-pub(super) fn parse_device(text: &str) -> Result<(String, u32), String> {
+pub fn parse_device(text: &str) -> Result<(String, u32), String> {
     let (name, count) = text.split_once(':').unwrap_or((text, "1"));
     let count = count.parse().ok().filter(|count| *count > 0 && !name.is_empty());
     let count = count.ok_or_else(|| format!("{text:?} is no TYPE:N; write such as fpga:1"))?;

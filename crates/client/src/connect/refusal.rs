@@ -1,6 +1,8 @@
 //! The cluster's refusals in the terms of the command line, with what to type next. Those of a submission are in
 //! `job::submission`.
 
+use std::convert::identity;
+
 use proto::error::DetailedError;
 use vocabulary::Cause;
 
@@ -10,6 +12,9 @@ use crate::output::time;
 use crate::values::here;
 
 const OTHER_WINDOW: &str = "choose another time or other nodes; see ares reservation list";
+
+/// A command's own name for a flag of `ares`.
+pub type OptionName = fn(&'static str) -> &'static str;
 
 /// The refusal of an operator's setting.
 pub fn by_options(error: DetailedError) -> Failure {
@@ -22,6 +27,10 @@ pub fn by_options(error: DetailedError) -> Failure {
 
 /// The refusal's message, with option names and readable times.
 pub fn describe(failure: &Failure) -> String {
+    describe_with(failure, identity)
+}
+
+pub fn describe_with(failure: &Failure, option_name: OptionName) -> String {
     match failure.cause.as_deref() {
         Some(Cause::ReservationOverlap { node, other, other_start_ms, other_end_ms, start_ms, end_ms }) => {
             let [from, to, start, end] = [other_start_ms, other_end_ms, start_ms, end_ms].map(|ms| time(*ms));
@@ -33,7 +42,7 @@ pub fn describe(failure: &Failure) -> String {
         Some(Cause::TooManyArguments { count, limit }) => {
             format!("the command has {count} arguments, the limit is {limit}")
         }
-        _ => with_options(&failure.message),
+        _ => with_options(&failure.message, option_name),
     }
 }
 
@@ -77,11 +86,11 @@ pub fn hint(cause: &Cause) -> Option<String> {
 }
 
 /// Replaces fields in ms by their options, and their values by readable durations.
-fn with_options(message: &str) -> String {
-    message.split("; ").map(clause_with_options).collect::<Vec<_>>().join("; ")
+fn with_options(message: &str, option_name: OptionName) -> String {
+    message.split("; ").map(|clause| clause_with_options(clause, option_name)).collect::<Vec<_>>().join("; ")
 }
 
-fn clause_with_options(clause: &str) -> String {
+fn clause_with_options(clause: &str, option_name: OptionName) -> String {
     // A name that ends with another name stands before it, since they are replaced in turn.
     const OPTIONS: &[(&str, &str)] = &[
         ("start_within_ms", "--start-within"),
@@ -112,7 +121,8 @@ fn clause_with_options(clause: &str) -> String {
     if !OPTIONS.iter().any(|(field, _)| clause.starts_with(field)) {
         return clause.to_owned();
     }
-    let named = OPTIONS.iter().fold(clause.to_owned(), |text, (field, option)| text.replace(field, option));
+    let named =
+        OPTIONS.iter().fold(clause.to_owned(), |text, (field, option)| text.replace(field, option_name(option)));
     named.split(' ').map(ms_as_duration).collect::<Vec<_>>().join(" ")
 }
 
@@ -214,13 +224,13 @@ mod tests {
     fn error_messages_show_flag_names_and_readable_durations() {
         let refusal = "limit_ms is 14400000, the limit of tenant \"lab\" is 10800000; shape.nodes is 4000";
         let wanted = "--time-limit is 4 h, the limit of tenant \"lab\" is 3 h; shape.nodes is 4000";
-        assert_eq!(with_options(refusal), wanted);
+        assert_eq!(with_options(refusal, identity), wanted);
         assert_eq!(
-            with_options("lease_ttl_ms is 1000, must be 10000 to 86400000"),
+            with_options("lease_ttl_ms is 1000, must be 10000 to 86400000", identity),
             "--lease-ttl is 1 s, must be 10 s to 24 h"
         );
         let refusal = "aged_after_ms is 59999, must be 60000 to 315360000000, or 0 for never";
-        assert_eq!(with_options(refusal), "--aged-after is 59 s, must be 60 s to 3650 d, or 0 for never");
+        assert_eq!(with_options(refusal, identity), "--aged-after is 59 s, must be 60 s to 3650 d, or 0 for never");
     }
 
     #[test]

@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use api_model::request::site_defaults::explicit_options;
 use api_model::request::{Gpus, Input, JobRequest, Warning, is_boolean_word};
 use proto::{Client, v1};
 
-use super::explicit::ExplicitOptions;
-use super::flags::{parse_pairs, texts};
+use super::explicit::GivenFields;
+use super::flags::{parse_labels, parse_pairs, texts};
 use super::{
     container, default_name, dependencies, directory, env_file, environment, federation, files, inputs, mail,
     python_path,
@@ -27,9 +28,9 @@ use crate::values::{
 pub struct JobArgs {
     // First, since parsing the request consumes the matches.
     #[command(flatten)]
-    explicit: ExplicitOptions,
+    given: GivenFields,
     #[command(flatten)]
-    request: JobRequest,
+    pub request: JobRequest,
     /// The job is interactive.
     #[arg(skip)]
     pub has_terminal: bool,
@@ -63,7 +64,19 @@ pub struct ProjectDefaults {
     pub env: Vec<String>,
 }
 
+/// A job without flags or a command.
+impl Default for JobArgs {
+    fn default() -> Self {
+        super::parse([]).expect("no flag is required")
+    }
+}
+
 impl JobArgs {
+    /// Lets this field of the request override the site's default, as its flag would.
+    pub fn mark_given(&mut self, field: &str) {
+        self.given.0.push(field.to_owned());
+    }
+
     /// The simulated machine that `--gpus sim:NAME` asks for.
     pub fn machine(&self) -> Option<String> {
         self.request.gpus.iter().find_map(|gpus| match gpus {
@@ -164,7 +177,7 @@ impl JobArgs {
     /// Adjusts times relative to now to the cluster's clock, in case this machine's is wrong, and asks it for the ids of
     /// parents.
     pub async fn resolve_with_cluster(&self, client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
-        spec.explicit_options.clone_from(&self.explicit.0);
+        spec.explicit_options = explicit_options(&|field| self.given.0.iter().any(|given| given == field));
         spec.begin_unix_ms += ahead_ms(client, self.request.begin.text()).await?;
         spec.deadline_unix_ms += ahead_ms(client, self.request.deadline.text()).await?;
         if let Some(parents) = dependencies::resolve_ids(client, &texts(&self.request.after)).await? {
@@ -224,7 +237,7 @@ impl JobArgs {
         request.retries.get_or_insert(retries);
         let mut spec = request.into_spec();
         if let Some(slurm) = self.slurm {
-            slurm.apply(&mut spec, &texts(&self.request.env));
+            slurm.apply(&mut spec, &self.set_variables()?);
         }
         Ok(spec)
     }
@@ -234,7 +247,7 @@ impl JobArgs {
         let mut request = self.request.clone();
         // An empty value only overrides a default.
         request.gpu_type.retain(|name| !name.is_empty());
-        request.mount.retain(|mount| !mount.text().is_empty());
+        request.mount.retain(|mount| !matches!(mount, Input::Text(text) if text.is_empty()));
         request.nodelist = node_names("--nodelist", &request.nodelist)?;
         request.exclude = node_names("--exclude", &request.exclude)?;
         request.lease_ttl.parse_optional(|text| lease_ms("--lease-ttl", text))?;
@@ -249,7 +262,7 @@ impl JobArgs {
         request.checkpoint_signal.parse_optional(|text| parse_signal("--checkpoint-signal", text))?;
         request.retry_initial.parse(|text| duration_ms("--retry-initial", text))?;
         request.retry_max.parse(|text| duration_ms("--retry-max", text))?;
-        request.label = parse_pairs("--label", &request.label)?;
+        request.label = parse_pairs(&request.label, parse_labels)?.into_iter().map(Input::Value).collect();
         (request.chdir, request.cwd_inode) = directory::resolve(&request.chdir, &request.command, self.start(start)?)?;
         files::resolve_paths(&mut request)?;
         request.env = self.environment(&request.chdir)?;
@@ -295,7 +308,7 @@ impl JobArgs {
         };
         let mut env = environment::exported(self.request.export.as_deref(), self.project_export(), origin)?;
         env.extend(self.file_env.clone());
-        env.extend(environment::parse_env_flags(&texts(&self.request.env))?);
+        env.extend(self.set_variables()?);
         if env.contains_key("PATH") {
             // A PATH that the user chose stays as it is.
             env.remove(proto::PATH_IN_HOME);
@@ -313,9 +326,14 @@ impl JobArgs {
         Ok(env.into_iter().map(Input::Value).collect())
     }
 
+    /// The variables that the request itself sets.
+    fn set_variables(&self) -> Result<HashMap<String, String>, Failure> {
+        parse_pairs(&self.request.env, environment::parse_env_flags)
+    }
+
     /// The names in the job's environment to which its user has not given a value.
     fn exported_names(&self, env: &[Input<(String, String)>]) -> Result<Vec<String>, Failure> {
-        let flags = environment::parse_env_flags(&texts(&self.request.env))?;
+        let flags = self.set_variables()?;
         let mut names = Vec::new();
         for variable in env {
             if let Input::Value((name, _)) = variable
@@ -410,7 +428,7 @@ fn parse_warning(text: &str, time_limit: &str) -> Result<Warning, Failure> {
 }
 
 /// `USR1`, `SIGUSR1` or `10`.
-fn parse_signal(option: &str, text: &str) -> Result<u32, Failure> {
+pub fn parse_signal(option: &str, text: &str) -> Result<u32, Failure> {
     signal_number(text).ok_or_else(|| {
         Failure::usage(format!("{option} {text:?} is not a valid signal")).advise("for example, USR1 or TERM")
     })

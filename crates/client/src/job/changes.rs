@@ -6,6 +6,7 @@ use api_model::request::{JobRequest, defaults};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use proto::{Client, v1};
 
+use super::JobArgs;
 use crate::connect::calls::ahead_ms;
 use crate::exit::{Failure, in_one_line};
 use crate::requirements::WAITING;
@@ -33,39 +34,50 @@ impl NewOptions {
         if self.0.is_empty() {
             return Ok(());
         }
-        let mut job = self.parse()?;
-        job.begin_unix_ms += ahead_ms(client, self.value(Field::Begin).unwrap_or_default()).await?;
-        job.deadline_unix_ms += ahead_ms(client, self.value(Field::Deadline).unwrap_or_default()).await?;
-        request.options = Some(Box::new(job));
-        request.option_names = self.0.iter().map(|(option, _)| option.name.to_owned()).collect();
-        Ok(())
+        let options: Vec<&UpdateOption> = self.0.iter().map(|(option, _)| *option).collect();
+        add_options(client, self.parse()?, &options, request).await
     }
 
-    fn parse(&self) -> Result<v1::JobSpec, Failure> {
+    fn parse(&self) -> Result<JobArgs, Failure> {
         let flags = submit_flags();
-        let mut words = vec!["--export=none".to_owned()];
+        let mut words = Vec::new();
         // An unset shell variable must not shrink the job to one node.
         for (option, value) in self.0.iter().filter(|(option, value)| !value.is_empty() || option.field == Field::Nodes)
         {
             let flag = submit_flag(&flags, option);
             let name = flag.get_long().unwrap_or_default();
-            match flag.get_action().takes_values() {
-                true => words.push(format!("--{name}={value}")),
-                false => words.extend((value == "true").then(|| format!("--{name}"))),
+            if flag.get_action().takes_values() {
+                words.push(format!("--{name}={value}"));
+            } else if value == "true" {
+                words.push(format!("--{name}"));
             }
         }
-        // A submission drops an address that comes without a type. The request does not name this one.
-        if self.value(Field::MailType).is_none() {
-            words.push("--mail-type=END".to_owned());
-        }
-        let job = super::parse(words.iter().map(String::as_str).chain(["--", "true"]));
-        let job = job.map_err(|error| Failure::usage(in_one_line(&error)))?;
-        job.mail_warning().iter().for_each(|warning| eprintln!("{warning}"));
-        let mut spec = job.spec(defaults::RETRIES, None)?;
-        let attached = spec.body.and_then(|body| body.attached);
-        spec.body = Some(v1::Body { attached, ..Default::default() });
-        Ok(spec)
+        super::parse(words.iter().map(String::as_str)).map_err(|error| Failure::usage(in_one_line(&error)))
     }
+}
+
+/// Asks for the values that `job` has for these options.
+pub async fn add_options(
+    client: &Client,
+    mut job: JobArgs,
+    options: &[&UpdateOption],
+    request: &mut v1::UpdateJobRequest,
+) -> Result<(), Failure> {
+    job.request.command = vec!["true".to_owned()];
+    job.request.export = Some("none".to_owned());
+    // A submission drops an address that comes without a type. The request does not name this one.
+    if options.iter().all(|option| option.field != Field::MailType) {
+        job.request.mail_type = vec!["END".to_owned()];
+    }
+    job.mail_warning().iter().for_each(|warning| eprintln!("{warning}"));
+    let mut spec = job.spec(defaults::RETRIES, None)?;
+    let attached = spec.body.and_then(|body| body.attached);
+    spec.body = Some(v1::Body { attached, ..Default::default() });
+    spec.begin_unix_ms += ahead_ms(client, job.request.begin.text()).await?;
+    spec.deadline_unix_ms += ahead_ms(client, job.request.deadline.text()).await?;
+    request.options = Some(Box::new(spec));
+    request.option_names = options.iter().map(|option| option.name.to_owned()).collect();
+    Ok(())
 }
 
 impl FromArgMatches for NewOptions {

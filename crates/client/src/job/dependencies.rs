@@ -7,6 +7,8 @@ use crate::exit::{Failure, NOT_FOUND};
 use crate::selectors::{JobSelector, ResolvedJobs, Target};
 use crate::values::duration_ms;
 
+const OPTION: &str = "--after";
+
 /// One dependency argument: its jobs and its condition.
 #[derive(Debug)]
 struct DependencySelector {
@@ -24,12 +26,17 @@ impl DependencySelector {
 /// `afterok:12:13,after:14+5`; the option may be repeated. What is no job's id, such as `17_5`, `40-60` or `last`, stands for
 /// one job until [`resolve_ids`] has asked the cluster.
 pub fn parse(given: &[String]) -> Result<Vec<v1::After>, Failure> {
-    Ok(parse_selectors(given)?.iter().map(|some| some.with_id(some.jobs.ids().first)).collect())
+    Ok(parse_selectors(OPTION, given)?.iter().map(|some| some.with_id(some.jobs.ids().first)).collect())
+}
+
+/// Refuses what [`parse`] would, as a value of `option`.
+pub fn check(option: &str, given: &[String]) -> Result<(), Failure> {
+    parse_selectors(option, given).map(drop)
 }
 
 /// Like [`parse`], with all selectors resolved; `None` if all are already IDs.
 pub async fn resolve_ids(client: &Client, given: &[String]) -> Result<Option<Vec<v1::After>>, Failure> {
-    let parents = parse_selectors(given)?;
+    let parents = parse_selectors(OPTION, given)?;
     if parents.iter().all(|some| some.jobs.is_id()) {
         return Ok(None);
     }
@@ -56,23 +63,23 @@ pub async fn resolve_ids(client: &Client, given: &[String]) -> Result<Option<Vec
 /// Whether a word stands for other jobs as time passes, as `last`, a name and a range of IDs do.
 pub fn has_aliases(given: &[String]) -> bool {
     let is_alias = |jobs: &JobSelector| jobs.ids().first == 0 || matches!(jobs, JobSelector::Span(..));
-    parse_selectors(given).is_ok_and(|parents| parents.iter().any(|some| is_alias(&some.jobs)))
+    parse_selectors(OPTION, given).is_ok_and(|parents| parents.iter().any(|some| is_alias(&some.jobs)))
 }
 
-fn parse_selectors(given: &[String]) -> Result<Vec<DependencySelector>, Failure> {
+fn parse_selectors(option: &str, given: &[String]) -> Result<Vec<DependencySelector>, Failure> {
     let mut parents = Vec::new();
     for text in given {
         let mut words = text.split(':');
         let kind = words.next().unwrap_or_default();
         if kind == "singleton" {
             let advice = "use afterany:last, or submit it with sbatch";
-            return Err(Failure::usage(format!("--after does not support {text:?}")).advise(advice));
+            return Err(Failure::usage(format!("{option} does not support {text:?}")).advise(advice));
         }
         let is_known = Dependency::KINDS.contains(&kind);
         let mut named = Vec::new();
         for word in words {
             let (jobs, delay_ms) = match word.split_once('+').filter(|_| is_known) {
-                Some((jobs, delay)) => (jobs, parse_delay_ms(text, kind, delay)?),
+                Some((jobs, delay)) => (jobs, parse_delay_ms(option, text, kind, delay)?),
                 None => (word, 0),
             };
             named.push(jobs.parse().ok().map(|jobs| DependencySelector { kind: kind.to_owned(), jobs, delay_ms }));
@@ -102,7 +109,7 @@ fn parse_selectors(given: &[String]) -> Result<Vec<DependencySelector>, Failure>
                     }
                 };
                 let what = if is_job { "has no dependency type" } else { "is not TYPE:JOB" };
-                return Err(Failure::usage(format!("--after {text:?} {what}")).advise(advice));
+                return Err(Failure::usage(format!("{option} {text:?} {what}")).advise(advice));
             }
         }
     }
@@ -110,14 +117,14 @@ fn parse_selectors(given: &[String]) -> Result<Vec<DependencySelector>, Failure>
 }
 
 /// A plain number is minutes, as in Slurm.
-fn parse_delay_ms(text: &str, kind: &str, delay: &str) -> Result<u64, Failure> {
+fn parse_delay_ms(option: &str, text: &str, kind: &str, delay: &str) -> Result<u64, Failure> {
     if kind != "after" {
         let advice = "only after:ID+MINUTES takes a delay, counted from the start of that job";
-        return Err(Failure::usage(format!("--after {text:?}: {kind} takes no delay")).advise(advice));
+        return Err(Failure::usage(format!("{option} {text:?}: {kind} takes no delay")).advise(advice));
     }
     match delay.parse::<u64>() {
         Ok(minutes) => Ok(minutes.saturating_mul(60_000)),
-        Err(_) => duration_ms("the delay of --after", delay),
+        Err(_) => duration_ms(&format!("the delay of {option}"), delay),
     }
 }
 
@@ -139,10 +146,12 @@ mod tests {
         let pairs: Vec<(String, u64)> =
             after.expect("good ones").into_iter().map(|after| (after.kind, after.job_id)).collect();
         assert_eq!(pairs, [("afterok".into(), 1), ("afterok".into(), 2), ("afterany".into(), 3)]);
-        let tasks = parse_selectors(&["afterok:234_7".into()]).map_err(|failure| failure.message).expect("a task");
+        let tasks =
+            parse_selectors(OPTION, &["afterok:234_7".into()]).map_err(|failure| failure.message).expect("a task");
         assert_eq!(tasks[0].jobs.to_string(), "234_7");
-        let many =
-            parse_selectors(&["afterany:17_5-9:40-60:last".into()]).map_err(|failure| failure.message).expect("jobs");
+        let many = parse_selectors(OPTION, &["afterany:17_5-9:40-60:last".into()])
+            .map_err(|failure| failure.message)
+            .expect("jobs");
         assert!(many.iter().all(|some| some.kind == "afterany" && !some.jobs.is_id()) && many.len() == 3);
         for text in
             ["afterok", "afterok:", "afterok:x*", "afterok:2_", "before:1", "1", "after:1+", "after:1+x", "after:+5"]

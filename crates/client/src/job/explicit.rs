@@ -1,18 +1,17 @@
-//! Records which of the site's job defaults the user's flags override. A parsed `JobRequest` cannot tell `--nice 0`
-//! from no flag.
+//! Records which fields of a request the user has given, since they override the site's job defaults. A parsed
+//! `JobRequest` cannot tell `--nice 0` from no flag.
 
-use api_model::request::site_defaults::explicit_options;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 #[derive(Clone, Debug)]
-pub(super) struct ExplicitOptions(pub Vec<String>);
+pub(super) struct GivenFields(pub Vec<String>);
 
-impl FromArgMatches for ExplicitOptions {
+impl FromArgMatches for GivenFields {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let ids = matches.ids().map(clap::Id::as_str);
-        let set: Vec<&str> = ids.filter(|id| matches.value_source(id) == Some(ValueSource::CommandLine)).collect();
-        Ok(Self(explicit_options(&|field| set.contains(&field))))
+        let given = ids.filter(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
+        Ok(Self(given.map(str::to_owned).collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -21,7 +20,7 @@ impl FromArgMatches for ExplicitOptions {
     }
 }
 
-impl Args for ExplicitOptions {
+impl Args for GivenFields {
     fn augment_args(command: Command) -> Command {
         command
     }

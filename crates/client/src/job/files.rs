@@ -58,18 +58,22 @@ pub(super) fn resolve_paths(request: &mut JobRequest) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Refuses unknown placeholders.
+pub fn check_output_pattern(option: &str, pattern: &str) -> Result<(), Failure> {
+    expand_pattern(pattern, |letter| PATTERN_LETTERS.contains(letter).then(String::new)).map(drop).map_err(|what| {
+        Failure::usage(format!("{option} {pattern:?}: {what} is not a known placeholder")).advise(
+            "use %j (job), %A and %a (array and index), %N and %n (node and its number), %t (rank), %x (name), %u \
+             (user), or %% for a literal %",
+        )
+    })
+}
+
 /// The absolute path of an output file. A relative path starts in the job's directory, or else the current one.
 fn output_path(option: &str, pattern: &str, cwd: &str) -> Result<String, Failure> {
     if pattern.is_empty() {
         return Ok(String::new());
     }
-    let known = |letter| PATTERN_LETTERS.contains(letter).then(String::new);
-    expand_pattern(pattern, known).map_err(|what| {
-        Failure::usage(format!("{option} {pattern:?}: {what} is not a known placeholder")).advise(
-            "use %j (job), %A and %a (array and index), %N and %n (node and its number), %t (rank), %x (name), %u \
-             (user), or %% for a literal %",
-        )
-    })?;
+    check_output_pattern(option, pattern)?;
     // No shell expands `~` in a directive or a job file.
     let home = pattern.strip_prefix("~/").and_then(|rest| Some((env::var("HOME").ok()?, rest)));
     let (base, rest) = match home {

@@ -1,5 +1,7 @@
 //! Parses and formats flag values.
 
+use std::collections::HashMap;
+
 use api_model::request::{FlagValue, Flags, Input};
 use proto::v1;
 
@@ -13,12 +15,25 @@ pub(super) fn texts<T>(values: &[Input<T>]) -> Vec<String> {
     values.iter().map(|value| value.text().to_owned()).collect()
 }
 
-type Pair = Input<(String, String)>;
+type Pairs = HashMap<String, String>;
 
-/// Parses a repeated `NAME=VALUE`.
-pub(super) fn parse_pairs(flag: &str, values: &[Pair]) -> Result<Vec<Pair>, Failure> {
-    let bare = |name: &str| Err(Failure::usage(format!("{flag} {name:?} has no value; use NAME=VALUE")));
-    Ok(pairs(flag, &texts(values), bare)?.into_iter().map(Input::Value).collect())
+/// A repeated `NAME=VALUE`, of which `parse` reads those that are still text. A name's last value counts.
+pub(super) fn parse_pairs(
+    values: &[Input<(String, String)>],
+    parse: fn(&[String]) -> Result<Pairs, Failure>,
+) -> Result<Pairs, Failure> {
+    let mut pairs = Pairs::new();
+    for value in values {
+        match value {
+            Input::Text(text) => pairs.extend(parse(std::slice::from_ref(text))?),
+            Input::Value(pair) => pairs.extend([pair.clone()]),
+        }
+    }
+    Ok(pairs)
+}
+
+pub(super) fn parse_labels(texts: &[String]) -> Result<Pairs, Failure> {
+    pairs("--label", texts, |name| Err(Failure::usage(format!("--label {name:?} has no value; use NAME=VALUE"))))
 }
 
 /// The flags as unquoted words of a command line.

@@ -24,8 +24,9 @@ pub mod scripts;
 pub mod submission;
 pub mod sweep;
 
-pub use args::{FileContext, JobArgs, ProjectDefaults};
+pub use args::{FileContext, JobArgs, ProjectDefaults, parse_signal};
 pub use container::parse_mount;
+pub use files::check_output_pattern;
 
 /// Reads options that describe a job, and the command behind `--`, from words without a program's name.
 pub fn parse<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<JobArgs, clap::Error> {

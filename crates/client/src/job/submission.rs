@@ -1,10 +1,12 @@
 //! Adds this process's context to a job spec, and explains refusals.
 
+use std::convert::identity;
+
 use api_model::request::FIELD_FLAGS;
 use proto::error::DetailedError;
 use proto::{trace, umask, v1};
 
-use crate::connect::refusal::{describe, hint};
+use crate::connect::refusal::{OptionName, describe_with, hint};
 use crate::exit::{Failure, USAGE};
 
 /// The job inherits this process's umask, and continues the trace in which it runs.
@@ -16,31 +18,38 @@ pub fn add_umask_and_trace(spec: &mut v1::JobSpec) {
 }
 
 /// The message with options in place of the wire's names, such as `shape.nodes`. A plain name may be a word of the text.
-fn with_flag_names(message: &str) -> String {
-    let word = |word: &str| {
+fn with_flag_names(message: &str, option_name: OptionName) -> String {
+    let mut words = Vec::new();
+    for word in message.split(' ') {
         let name = word.trim_end_matches([':', ',', ';']);
         let flag = FIELD_FLAGS.iter().find(|(field, _)| *field == name && field.contains(['.', '_']));
-        flag.map_or(word.to_owned(), |(field, flag)| word.replacen(field, flag, 1))
-    };
-    message.split(' ').map(word).collect::<Vec<_>>().join(" ")
+        words.push(flag.map_or(word.to_owned(), |(field, flag)| word.replacen(field, option_name(flag), 1)));
+    }
+    words.join(" ")
 }
 
 /// The failure of a refused submission, with the options for the fields that the refusal names.
 pub fn explain_refusal(error: DetailedError) -> Failure {
+    explain_refusal_with(error, identity)
+}
+
+/// The same for a command that has its own names for the options.
+pub fn explain_refusal_with(error: DetailedError, option_name: OptionName) -> Failure {
     let mut failure = Failure::from(error);
     if let Some(hint) = failure.cause.as_deref().and_then(hint) {
         failure.advice = hint;
     }
     let message = failure.message.clone();
     if failure.code != USAGE && failure.cause.is_none() {
-        return Failure { message: with_flag_names(&message), ..failure };
+        return Failure { message: with_flag_names(&message, option_name), ..failure };
     }
-    failure.message = with_flag_names(&describe(&failure));
+    failure.message = with_flag_names(&describe_with(&failure, option_name), option_name);
     if failure.code != USAGE {
         return failure;
     }
-    let named = |field: &str| message.split([' ', ':', ';', ',', '(', ')']).any(|word| word == field);
-    let flags: Vec<&str> = FIELD_FLAGS.iter().filter(|(field, _)| named(field)).map(|(_, flag)| *flag).collect();
+    let words: Vec<&str> = message.split([' ', ':', ';', ',', '(', ')']).collect();
+    let named = FIELD_FLAGS.iter().filter(|(field, _)| words.contains(field));
+    let flags: Vec<&str> = named.map(|(_, flag)| option_name(flag)).collect();
     match flags.as_slice() {
         flags if failure.reason == proto::reason::NOT_IMPLEMENTED_YET.name => {
             failure.advise(format!("omit {}", flags.join(", ")))
@@ -60,6 +69,9 @@ mod tests {
     #[test]
     fn submission_errors_use_flag_names_instead_of_wire_fields() {
         let message = "shape.topology: \"x\"; shape.nodelist has 1 names, shape.nodes is 2, after";
-        assert_eq!(with_flag_names(message), "--topology: \"x\"; --nodelist has 1 names, --nodes is 2, after");
+        assert_eq!(
+            with_flag_names(message, identity),
+            "--topology: \"x\"; --nodelist has 1 names, --nodes is 2, after"
+        );
     }
 }

@@ -63,12 +63,6 @@ pub struct RunArgs {
     pub forward: Vec<PortMapping>,
     #[command(flatten)]
     pub job: JobArgs,
-    /// Internal: srun passes this when it hands its job to this command
-    #[arg(long, hide = true)]
-    pub srun: bool,
-    /// Internal: the same for srun's --exclusive
-    #[arg(long, hide = true)]
-    pub srun_exclusive: bool,
 }
 
 #[derive(Debug, clap::Args)]

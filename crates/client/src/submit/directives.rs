@@ -28,12 +28,6 @@ pub struct Directive {
 }
 
 impl Directive {
-    /// The directive for a word such as `--gpus=2`.
-    pub fn of_word(word: String) -> Self {
-        let name = word.trim_start_matches('-').split('=').next().unwrap_or_default();
-        Self { option: name.to_owned(), words: vec![word], at: 0..0 }
-    }
-
     pub fn values(&self) -> impl Iterator<Item = String> {
         self.words.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()))
     }
@@ -138,6 +132,23 @@ pub fn goes_before(line: &Line, explicit: &[ParsedOption], wish: &Directive) -> 
     let is_over = |one: &ParsedOption| option.is_some_and(|option| overrides(&line.command, one.option, option));
     let supersedes = |one: &ParsedOption| Directive::from(one).supersedes(&wish.option);
     !ADDED.contains(&wish.option.as_str()) && explicit.iter().any(|one| is_over(one) || supersedes(one))
+}
+
+/// The fields of `JobRequest` that a weaker source cannot set beside these directives.
+pub fn overridden_fields(directives: &[Directive]) -> Vec<String> {
+    let definitions = definitions();
+    let mut fields = Vec::new();
+    for directive in directives {
+        let Some(own) = definitions.get_arguments().find(|it| it.get_long() == Some(&directive.option)) else {
+            continue;
+        };
+        for option in definitions.get_arguments() {
+            if overrides(&definitions, own, option) || directive.supersedes(option.get_long().unwrap_or_default()) {
+                fields.push(option.get_id().to_string());
+            }
+        }
+    }
+    fields
 }
 
 /// Merges directives into command-line order. Later files take precedence. Within a file, an option

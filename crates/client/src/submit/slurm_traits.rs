@@ -18,8 +18,8 @@ pub struct SlurmTraits {
 }
 
 impl SlurmTraits {
-    /// Makes the command run once, with Slurm's variables. `env_options`: the values of `--env`.
-    pub fn apply(self, spec: &mut v1::JobSpec, env_options: &[String]) {
+    /// Makes the command run once, with Slurm's variables. `given`: the variables that its request sets.
+    pub fn apply(self, spec: &mut v1::JobSpec, given: &HashMap<String, String>) {
         let shape = spec.shape.get_or_insert_default();
         shape.whole_nodes = self.whole_nodes;
         let body = spec.body.get_or_insert_default();
@@ -28,19 +28,18 @@ impl SlurmTraits {
         // Where the cluster chooses the number of nodes, there may be several.
         attached.once = shape.nodes != 1;
         let is_in_job = std::env::var_os("ARES_JOB_ID").is_some();
-        keep_submitters(&mut body.env, env_options, is_in_job);
+        keep_submitters(&mut body.env, given, is_in_job);
     }
 }
 
 /// Drops the variables that describe an enclosing job, and protects the submitter's own from being replaced.
-fn keep_submitters(env: &mut HashMap<String, String>, env_options: &[String], is_in_job: bool) {
-    let explicit: Vec<&str> = env_options.iter().filter_map(|option| option.split('=').next()).collect();
+fn keep_submitters(env: &mut HashMap<String, String>, given: &HashMap<String, String>, is_in_job: bool) {
     let is_in_allocation = is_in_job || env.contains_key("SLURM_JOB_ID");
     env.retain(|name, _| {
         let name = name.as_str();
         let is_outer = is_in_allocation && name.starts_with("SLURM") && !SRUN_SETTINGS.contains(&name)
             || is_in_job && RENDEZVOUS.contains(&name);
-        !is_outer || explicit.contains(&name)
+        !is_outer || given.contains_key(name)
     });
     for name in RENDEZVOUS {
         if let Some(value) = env.remove(name) {
@@ -57,7 +56,7 @@ mod tests {
     fn a_nested_submission_drops_the_variables_of_the_enclosing_job() {
         let names = ["SLURM_JOB_ID", "SLURM_NTASKS", "MASTER_ADDR", "LR"].into_iter();
         let mut env = names.map(|name| (name.to_owned(), "1".to_owned())).collect();
-        keep_submitters(&mut env, &["SLURM_NTASKS=1".to_owned()], true);
+        keep_submitters(&mut env, &[("SLURM_NTASKS".to_owned(), "1".to_owned())].into(), true);
         let mut left: Vec<String> = env.into_keys().collect();
         left.sort_unstable();
         assert_eq!(left, ["LR", "SLURM_NTASKS"]);

@@ -2,11 +2,11 @@
 
 use api_model::request::Gpus;
 use client::connect::{client, runtime};
-use client::exit::Failure;
+use client::exit::{Failure, in_one_line};
 use client::global::Global;
 use client::job::environment::chosen_export;
-use client::job::{FileContext, JobArgs};
-use client::submit::directives::{Directive, merged};
+use client::job::{self, FileContext, JobArgs};
+use client::submit::directives::{Directive, merged, overridden_fields};
 use client::submit::job_file::{Caller, SlurmScript};
 use job_runtime::steps::task_setup::OVERRIDE_PREFIX;
 
@@ -15,7 +15,8 @@ use crate::error::SlurmError;
 use crate::options::getopt::{Line, ParsedOption};
 use crate::options::{input_variables, spellings};
 use crate::submit::command_path::Links;
-use crate::submit::request;
+use crate::submit::draft::Draft;
+use crate::submit::{request, translation};
 
 /// Options of Ares that become sbatch's, since Slurm's variables or other options follow from them.
 const CONVERTED: [(&str, &str); 18] = [
@@ -52,13 +53,20 @@ pub fn job(script: SlurmScript, context: FileContext, global: &Global) -> Result
     let (strongest, mut overrides) = convert(overrides);
     // A project's default is for its other jobs.
     defaults.retain(|default| default.option != "ranks-per-node");
+    overrides.retain(|it| it.option != "ranks-per-node");
 
     let variables = spellings::parse_variables(&sbatch::PROGRAM, input_variables::lookup)?;
     let directives = sbatch::directives(&source).map_err(|error| Failure::from(error).about(&source.name))?;
     let mut line = Line { operands, ..strongest.over(variables).over(directives).over(weakest) };
     check_clusters(&line)?;
     check_sbatch_modes(&line, caller)?;
-    let native_gpus = take_native_gpus(&mut line);
+    let has_native_gpus = line.options.iter().any(|option| option.name == "gpus" && option.value.is_none());
+    if has_native_gpus {
+        line.remove("gpus-per-task");
+    } else {
+        defaults.retain(|it| !is_native_gpus(it));
+        overrides.retain(|it| !is_native_gpus(it));
+    }
     let has_own_export = line.has("export");
     for (ours, theirs) in REPLACING {
         if overrides.iter().any(|it| it.option == ours) {
@@ -73,57 +81,72 @@ pub fn job(script: SlurmScript, context: FileContext, global: &Global) -> Result
     }
 
     let has_own_directory = merged(vec![defaults.clone(), overrides.clone()]).iter().any(gives_own_directory);
-    let name = sbatch::name(&source);
     let (line, mut program) = sbatch::prepare(line, source, Some(&Links::OfNode))?;
     if caller == Caller::Terminal {
-        program.words.retain(|word| !word.starts_with("--stdout=") && !word.starts_with("--stderr="));
+        program.stdout = None;
+        program.stderr = None;
     } else if !line.has("output") && (caller == Caller::Run || has_own_directory) {
-        program.words.retain(|word| !word.starts_with("--stdout="));
+        program.stdout = None;
     }
     if has_own_directory {
-        program.words.push(format!("--env={OVERRIDE_PREFIX}SLURM_SUBMIT_DIR=${{PWD}}"));
+        program.env.push((format!("{OVERRIDE_PREFIX}SLURM_SUBMIT_DIR"), "${PWD}".to_owned()));
+    }
+    let mut draft = draft_between(defaults, &overrides, &line)?;
+    if !has_own_export {
+        export_whole_environment(&mut draft, &context)?;
     }
     let client = client(global)?;
-    let mut translation = runtime()?.block_on(async {
-        let line = request::with_node_count(&client, &line, &name, &program).await?;
-        request::translate(&client, &line, &name).await
+    let mut job = runtime()?.block_on(async {
+        let line = request::with_node_count(&client, &line, &program).await?;
+        translation::translate(&client, &line, &program, draft).await
     })?;
-    translation.words.append(&mut program.words);
-    if let Some(word) = native_gpus {
-        // They conflict with any other number of nodes, which the parser reports.
-        translation.words.retain(|word| word != "--nodes=1");
-        translation.words.push(word);
+    if has_native_gpus && job.request.nodes > 1 {
+        return Err(Failure::usage(
+            "a share, a range or alternatives of GPUs cannot be combined with a number of nodes",
+        )
+        .advise("use --gpus-per-node, or request one node"));
     }
-    overrides.retain(|it| it.option != "ranks-per-node");
-    if !has_own_export {
-        translation.words.retain(|word| word != "--export=all");
-        let options = merged(vec![defaults.clone(), overrides.clone()]);
-        overrides.extend(whole_environment(&options, &context)?);
-    }
-    let translated = translation.words.into_iter().map(Directive::of_word).collect();
-    translation.words = merged(vec![defaults, translated, overrides]).into_iter().flat_map(|it| it.words).collect();
-    let mut job = translation.parse(&program.command)?;
+    // Variables and labels add up, and the last value counts.
+    let strongest = parse(&overrides)?.request;
+    job.request.env.extend(strongest.env);
+    job.request.label.extend(strongest.label);
     job.context = context;
     job.attach(program.script)?;
     Ok(job)
 }
 
-/// The option that exports all variables, as sbatch does, unless the user has chosen `none` here or in a setting.
-fn whole_environment(options: &[Directive], context: &FileContext) -> Result<Option<Directive>, Failure> {
-    let named = options.iter().filter(|it| it.option == "export").flat_map(Directive::values).last();
+fn parse(directives: &[Directive]) -> Result<JobArgs, Failure> {
+    let words = directives.iter().flat_map(|directive| &directive.words).map(String::as_str);
+    job::parse(words).map_err(|error| Failure::usage(in_one_line(&error)))
+}
+
+/// A job with the options of Ares, in which Slurm's can replace the defaults, but not the overrides.
+fn draft_between(mut defaults: Vec<Directive>, overrides: &[Directive], line: &Line) -> Result<Draft, Failure> {
+    let mut overridden = overridden_fields(overrides);
+    // The line has the strongest number of nodes. If that conflicts with the GPUs, the job is refused.
+    overridden.retain(|field| field != "nodes");
+    // Only a relative directory is one within the upload.
+    if line.value("chdir").is_some_and(|dir| dir.starts_with('/')) && !overridden.iter().any(|field| field == "chdir") {
+        defaults.retain(|default| !["upload", "persist"].contains(&default.option.as_str()));
+    }
+    Ok(Draft { job: parse(&merged(vec![defaults, overrides.to_vec()]))?, overridden })
+}
+
+/// Exports all variables, as sbatch does, unless the user has chosen `none` here or in a setting.
+fn export_whole_environment(draft: &mut Draft, context: &FileContext) -> Result<(), Failure> {
+    draft.overridden.push("export".to_owned());
+    let request = &mut draft.job.request;
     let project = context.project.as_ref().map_or("", |project| &project.export);
-    if chosen_export(named.as_deref(), project)?.is_none() {
-        return Ok(None);
+    if chosen_export(request.export.as_deref(), project)?.is_none() {
+        return Ok(());
     }
-    let may_leave = options.iter().any(|it| ["anywhere", "cluster", "region"].contains(&it.option.as_str()));
-    match named {
-        Some(_) if may_leave => Ok(None),
-        None if may_leave => {
-            Err(Failure::usage("a script with #SBATCH lines would send all your variables to a partner")
-                .advise("name those that it needs with --export, or add --export all"))
-        }
-        named => Ok(Some(Directive::of_word(format!("--export=all,{}", named.unwrap_or_default())))),
+    if !request.is_federated() {
+        request.export = Some(format!("all,{}", request.export.as_deref().unwrap_or_default()));
+    } else if request.export.is_none() {
+        return Err(Failure::usage("a script with #SBATCH lines would send all your variables to a partner")
+            .advise("name those that it needs with --export, or add --export all"));
     }
+    Ok(())
 }
 
 /// Splits options of Ares into those that become sbatch's, and the others.
@@ -135,33 +158,26 @@ fn convert(directives: Vec<Directive>) -> (Line, Vec<Directive>) {
             others.push(directive);
             continue;
         };
-        let mut value = directive.values().last().unwrap_or_default();
-        if value.is_empty() {
+        let value = directive.values().last().unwrap_or_default();
+        // Slurm has no words for such GPUs, so the line gets the option only for its precedence.
+        let is_native = is_native_gpus(&directive);
+        if is_native || value.is_empty() {
             others.push(directive);
-        } else if *name == "gpus" && (directive.option != "gpus" || !is_fixed_count(&value)) {
-            value = format!("--{}={value}", directive.option);
         }
-        line.options.push(ParsedOption { name, value: Some(value) });
+        line.options.push(ParsedOption { name, value: if is_native { None } else { Some(value) } });
     }
     (line.without_repeats(), others)
 }
 
-/// Whether a value of `--gpus` means the same to Slurm: `8` or `h100:8`.
-fn is_fixed_count(gpus: &str) -> bool {
-    match gpus.parse() {
-        Ok(Gpus::Count(count)) => count.least == count.most,
-        Ok(Gpus::Types(types, count)) => types.len() == 1 && count.least == count.most,
+/// Whether it requests a share, a range or alternatives of GPUs, as opposed to `8` or `h100:8`.
+fn is_native_gpus(directive: &Directive) -> bool {
+    let value = directive.values().last().unwrap_or_default();
+    match (directive.option.as_str(), value.parse()) {
+        ("gpus", Ok(Gpus::Count(count))) => count.least != count.most,
+        ("gpus", Ok(Gpus::Types(types, count))) => types.len() > 1 || count.least != count.most,
+        ("gpus" | "gpu-mem", _) => !value.is_empty(),
         _ => false,
     }
-}
-
-/// Slurm cannot say a share, a range or alternatives of GPUs. Such an option of Ares stands in the line only to take
-/// part in the precedence.
-fn take_native_gpus(line: &mut Line) -> Option<String> {
-    let word = line.value("gpus").filter(|value| value.starts_with("--"))?.to_owned();
-    line.remove("gpus");
-    line.remove("gpus-per-task");
-    Some(word)
 }
 
 /// Such a job does not start in the submitter's directory, which its node may lack.

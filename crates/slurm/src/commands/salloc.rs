@@ -29,7 +29,8 @@ use crate::steps::allocation::{granted, until};
 use crate::steps::inheritance::site_variables;
 use crate::steps::job_variables;
 use crate::steps::locks::STEPS_DIR;
-use crate::submit::request::{self, described, refused};
+use crate::submit::request::{described, refused};
+use crate::submit::translation;
 
 const OPTIONS: &[Opt] = &[
     opt("bell", '\0', Nothing, Idle),
@@ -65,10 +66,13 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     };
     let kill_signal = kill_signal(&line)?;
     // The job only holds its nodes.
-    let holder = ["sleep", "infinity"].map(str::to_owned).to_vec();
-    let holder = request::Program { command: holder, script: String::new(), words: Vec::new() };
+    let holder = translation::Program {
+        name: "interactive".to_owned(),
+        command: vec!["sleep".to_owned(), "infinity".to_owned()],
+        ..Default::default()
+    };
     runtime()?.block_on(async {
-        let spec = described(&client, &line, "interactive", holder).await?;
+        let spec = described(&client, &line, &holder).await?;
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
         let failed = |fault: SlurmError| fault.with_context("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);

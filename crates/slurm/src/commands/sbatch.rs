@@ -31,8 +31,8 @@ use crate::options::submit_options::{ALIASES, SHARED};
 use crate::query::lookup::{self, SlurmJobRef};
 use crate::query::states::INFEASIBLE;
 use crate::submit::command_path::Links;
-use crate::submit::request::{self, described, refused};
-use crate::submit::{batch_input, command_path, environment, login_environment};
+use crate::submit::request::{described, refused};
+use crate::submit::{batch_input, command_path, environment, login_environment, translation};
 
 /// Slurm has no limit, but a script that always fails must end.
 const MAX_EXIT_REQUEUES: u32 = 20;
@@ -75,12 +75,11 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let script = script(&line)?;
     let line = line.over(directives(&script)?);
     check_clusters(&line)?;
-    let name = name(&script);
     let (line, program) = prepare(line, script, command_path::links_dir().map(Links::In).as_ref())?;
     let client = client(global)?.staying();
     runtime()?.block_on(async {
         let failed = |fault: SlurmError| fault.with_context("Batch job submission failed");
-        let mut spec = described(&client, &line, &name, program).await.map_err(failed)?;
+        let mut spec = described(&client, &line, &program).await.map_err(failed)?;
         apply_requeue_exit(&mut spec, &SiteSettings::load()?);
         let is_waited_for = line.has("wait");
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
@@ -127,7 +126,7 @@ pub(super) fn prepare(
     line: Line,
     mut script: Source,
     links: Option<&Links>,
-) -> Result<(Line, request::Program), SlurmError> {
+) -> Result<(Line, translation::Program), SlurmError> {
     if !line.has("ignore-pbs") && header(&script.text).any(|text| text.starts_with("#PBS") || text.starts_with("#BSUB"))
     {
         return Err(SlurmError::new(
@@ -150,7 +149,7 @@ pub(super) fn prepare(
     }
     let line = crate::container::standalone::wrap_script(line, &mut script.text)?;
     let mut program = program(&line, script);
-    program.words.extend(environment::batch_options(line.value("export"), links));
+    program.env = environment::batch_variables(line.value("export"), links);
     Ok((line, program))
 }
 
@@ -212,30 +211,34 @@ fn srun_refusals(script: &str) -> BTreeSet<String> {
 }
 
 /// The name of a job whose user names none.
-pub(super) fn name(script: &Source) -> String {
+fn name(script: &Source) -> String {
     let file = Path::new(&script.name).file_name().and_then(|name| name.to_str()).unwrap_or("sbatch");
     if script.name == "stdin" { "sbatch" } else { file }.to_owned()
 }
 
 /// What runs, and where its output goes.
-fn program(line: &Line, script: Source) -> request::Program {
-    let output = if line.has("array") { "slurm-%A_%a.out" } else { "slurm-%j.out" };
-    // Slurm's values for the batch step, and for the index of a job that is not an array.
-    let index = if line.has("array") { "%a" } else { "4294967294" };
-    let pattern = |text: &str| {
-        text.split("%%").map(|part| part.replace("%s", "batch").replace("%a", index)).collect::<Vec<_>>().join("%%")
-    };
-    let mut words = vec![format!("--stdout={}", pattern(line.value("output").unwrap_or(output)))];
-    words.extend(line.value("error").map(|file| format!("--stderr={}", pattern(file))));
-    let appends = line.value("open-mode").is_some_and(|mode| mode.starts_with('a'));
-    words.extend(appends.then(|| "--open-mode=append".to_owned()));
-    let arguments = line.operands.iter().skip(1).cloned();
+fn program(line: &Line, script: Source) -> translation::Program {
+    let is_array = line.has("array");
+    let default_output = if is_array { "slurm-%A_%a.out" } else { "slurm-%j.out" };
     // Scripts find their own directory through `scontrol show job`.
     let path = line.operands.first().and_then(|file| std::path::absolute(file).ok());
-    let command = std::iter::once(path.map_or_else(|| name(&script), |path| path.display().to_string()))
-        .chain(arguments)
-        .collect();
-    request::Program { command, script: script.text, words }
+    let mut command = vec![path.map_or_else(|| name(&script), |path| path.display().to_string())];
+    command.extend(line.operands.iter().skip(1).cloned());
+    translation::Program {
+        name: name(&script),
+        command,
+        script: script.text,
+        stdout: Some(batch_pattern(line.value("output").unwrap_or(default_output), is_array)),
+        stderr: line.value("error").map(|pattern| batch_pattern(pattern, is_array)),
+        appends: line.value("open-mode").is_some_and(|mode| mode.starts_with('a')),
+        env: Vec::new(),
+    }
+}
+
+/// A file's pattern with Slurm's values for the batch step, and for the index of a job that is not an array.
+fn batch_pattern(pattern: &str, is_array: bool) -> String {
+    let index = if is_array { "%a" } else { "4294967294" };
+    pattern.split("%%").map(|part| part.replace("%s", "batch").replace("%a", index)).collect::<Vec<_>>().join("%%")
 }
 
 /// When the job would start.
@@ -278,7 +281,7 @@ mod tests {
         assert_eq!(directives(&script), Ok(read(&["-c", "2", "--time=5"])));
         let program = program(&line, script);
         assert_eq!(program.command, [path.as_str(), "-n", "2"]);
-        assert_eq!(program.words, ["--stdout=slurm-%j.out"]);
+        assert_eq!(program.stdout.as_deref(), Some("slurm-%j.out"));
         let wrapped = super::script(&read(&["--wrap=echo a"])).expect("a script");
         assert!(wrapped.name == "wrap" && wrapped.text.ends_with("\n\necho a\n"));
         std::fs::write(&file, "true\n").expect("a file");
@@ -341,9 +344,9 @@ mod tests {
 
     #[test]
     fn each_array_task_gets_its_own_output_file_by_default() {
-        let words = |options: &[&str]| program(&read(options), Source::default()).words.join(" ");
-        assert_eq!(words(&["-a", "0-9"]), "--stdout=slurm-%A_%a.out");
-        let own = words(&["-o", "%x", "-e", "%x.err", "--open-mode=append"]);
-        assert_eq!(own, "--stdout=%x --stderr=%x.err --open-mode=append");
+        assert_eq!(program(&read(&["-a", "0-9"]), Source::default()).stdout.as_deref(), Some("slurm-%A_%a.out"));
+        let own = program(&read(&["-o", "%x", "-e", "%x.err", "--open-mode=append"]), Source::default());
+        assert_eq!([own.stdout.as_deref(), own.stderr.as_deref()], [Some("%x"), Some("%x.err")]);
+        assert!(own.appends);
     }
 }

@@ -8,14 +8,16 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use api_model::job_name;
+use api_model::request::{Input, RankVariables};
 use client::agents::step_requests::next_srun_step;
 use client::connect::calls::cancel;
 use client::connect::follow::Follower;
+use client::connect::gate::explain_failure;
 use client::connect::{client, runtime, shown_user, user};
 use client::global::Global;
 use client::output;
 use client::process::signals::Signals;
-use job_runtime::own_binary;
+use client::submit::args::RunArgs;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use job_runtime::slurm_env::{compress_counts, hostlist};
 use job_runtime::steps::inherited::ProcessState;
@@ -45,14 +47,24 @@ use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::steps::locks::{LockDir, STEPS_DIR};
 use crate::steps::signal::forward_to_tasks;
 use crate::steps::tasks::{Sink, Step};
+use crate::submit::draft::Draft;
 use crate::submit::environment::REQUESTED_GPUS;
-use crate::submit::request;
+use crate::submit::{request, translation};
 use crate::{container, stepd};
 
 const ONE_COMMAND: &str = "all tasks run the same command; branch on $SLURM_PROCID";
 const BESIDE: &str = "use srun COMMAND & to run a step in the background";
 const USE_SBCAST: &str = "copy the program with sbcast first";
 const NO_SCRIPTS: &str = "the batch script can run it before and after srun";
+
+const ONE_TASK_STEP: [(&str, &str); 6] = [
+    ("SLURM_STEP_ID", "0"),
+    ("SLURM_STEPID", "0"),
+    ("SLURM_STEP_NUM_NODES", "1"),
+    ("SLURM_STEP_NUM_TASKS", "1"),
+    ("SLURM_NTASKS", "1"),
+    ("SLURM_NPROCS", "1"),
+];
 
 const OPTIONS: &[Opt] = &[
     opt("accel-bind", '\0', Value, Idle),
@@ -450,12 +462,17 @@ fn job_name(line: &Line) -> &str {
     job_name::file_name(&line.operands[0]).unwrap_or(job_name::FALLBACK)
 }
 
+/// The line's command as the program of a job.
+fn program(line: &Line) -> translation::Program {
+    translation::Program { name: job_name(line).to_owned(), command: line.operands.clone(), ..Default::default() }
+}
+
 /// Runs the tasks as the one step of a job of their own, which ends with them and with srun.
 async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
     let failed = |fault: SlurmError| fault.with_context("Unable to allocate resources");
-    let holder = request::Program { command: line.operands.clone(), script: HOLDS.to_owned(), words: Vec::new() };
-    let spec = request::described(&client, &without_options(line), job_name(line), holder).await.map_err(failed)?;
+    let holder = translation::Program { script: HOLDS.to_owned(), ..program(line) };
+    let spec = request::described(&client, &without_options(line), &holder).await.map_err(failed)?;
     let mut signals = Signals::unless_nohup()?;
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
     let reply = signals
@@ -555,25 +572,23 @@ fn is_image_job(line: &Line) -> bool {
     is_single && line.has("container-image") && container::suits_agent(line)
 }
 
-/// Runs one task that has this terminal or an image as the only process of a job, by `ares run`.
+/// Runs one task that has this terminal or an image as the only process of a job, as `ares run` does.
 fn by_run(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
-    let translation = runtime()?.block_on(request::translate(&client, line, job_name(line)))?;
-    let mut options = translation.words;
-    if translation.traits.whole_nodes {
-        options.push("--srun-exclusive".to_owned());
+    let pty = line.has("pty");
+    let mut job = runtime()?.block_on(translation::translate(&client, line, &program(line), Draft::default()))?;
+    // With a total of GPUs or a share of one, the cluster chooses the nodes.
+    let names_one_node = job.request.nodes == 1 && job.request.gpus.is_empty();
+    if !pty {
+        job.request.rank_variables = Some(RankVariables::On);
+    } else if names_one_node {
+        // The shell is a step of one task, but frameworks must not take it for a rank. Later values win.
+        let step = ONE_TASK_STEP.map(|(name, value)| Input::Value((name.to_owned(), value.to_owned())));
+        job.request.env.splice(..0, step);
     }
-    if !line.has("pty") {
-        options.retain(|option| option != "--rank-variables=off");
-        options.push("--rank-variables=on".to_owned());
-    } else if options.iter().any(|option| option == "--nodes=1") {
-        // The shell is a step of one task, but frameworks must not take it for a rank. Later options win.
-        let step = ["STEP_ID=0", "STEPID=0", "STEP_NUM_NODES=1", "STEP_NUM_TASKS=1", "NTASKS=1", "NPROCS=1"];
-        options.splice(..0, step.map(|variable| format!("--env=SLURM_{variable}")));
-    }
-    let mut command = own_binary::command();
-    command.args(["run", "--srun", "--quiet", "--no-project"]).args(line.has("pty").then_some("--pty"));
-    Err(command.args(options).arg("--").args(&line.operands).exec().into())
+    let args = RunArgs { quiet: true, pty, all_ranks: false, forward: Vec::new(), job };
+    let ended = client::commands::jobs::run::run(args, global.clone());
+    Ok(ended.unwrap_or_else(|failure| explain_failure(failure).report()))
 }
 
 #[cfg(test)]

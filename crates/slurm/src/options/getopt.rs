@@ -46,6 +46,11 @@ impl Line {
         self.values(name).last()
     }
 
+    /// The same, but an empty value counts as not given.
+    pub fn nonempty(&self, name: &str) -> Option<&str> {
+        self.value(name).filter(|value| !value.is_empty())
+    }
+
     pub fn values(&self, name: &str) -> impl Iterator<Item = &str> {
         self.options
             .iter()
@@ -59,13 +64,15 @@ impl Line {
         values.map(str::trim).filter(|value| !value.is_empty()).map(str::to_owned).collect()
     }
 
-    /// The value as a number.
+    /// The value as a count.
     pub fn number(&self, name: &str) -> Result<Option<u32>, SlurmError> {
-        let read = |value: &str| {
-            let number = value.trim().parse().ok();
-            number.ok_or_else(|| SlurmError::new(format!("Invalid numeric value {value:?} for --{name}.")))
-        };
-        self.value(name).map(read).transpose()
+        self.parse_number(name)
+    }
+
+    pub fn parse_number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, SlurmError> {
+        let Some(value) = self.value(name) else { return Ok(None) };
+        let number = value.trim().parse().map(Some);
+        number.map_err(|_| SlurmError::new(format!("Invalid numeric value {value:?} for --{name}.")))
     }
 
     /// Replaces an option's value, or adds the option.

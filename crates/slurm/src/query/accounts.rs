@@ -25,6 +25,11 @@ impl Accounts {
         std::iter::successors(find(name), move |tenant| find(&tenant.parent))
     }
 
+    /// Slurm ignores the case of an account, and lists it in lower case. An exact match wins.
+    pub fn stored_name(&self, name: &str) -> String {
+        if self.tenants.iter().any(|tenant| tenant.name == name) { name.to_owned() } else { name.to_lowercase() }
+    }
+
     pub fn default_of(&self, user: &str) -> &str {
         let own = self.tenants.iter().find(|tenant| tenant.default_for.iter().any(|name| name == user));
         own.map_or(DEFAULT, |tenant| &tenant.name)

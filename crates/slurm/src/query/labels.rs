@@ -23,12 +23,13 @@ fn comment_labels(mut rest: &str) -> Vec<(String, String)> {
     labels
 }
 
-/// The `--label` options of a job.
-pub fn options(comment: Option<&str>, tasks: Option<u32>) -> Vec<String> {
-    let labels = comment_labels(comment.unwrap_or_default());
-    let mut words: Vec<String> = labels.iter().map(|(name, value)| format!("--label={name}={value}")).collect();
-    words.extend(tasks.filter(|tasks| *tasks > 1).map(|tasks| format!("--label={TASKS}={tasks}")));
-    words
+/// The labels of a new job.
+pub fn of_job(comment: Option<&str>, tasks: Option<u32>) -> Vec<(String, String)> {
+    let mut labels = comment_labels(comment.unwrap_or_default());
+    if let Some(tasks @ 2..) = tasks {
+        labels.push((TASKS.to_owned(), tasks.to_string()));
+    }
+    labels
 }
 
 /// The label changes that replace a job's comment. An empty value removes a label.
@@ -48,12 +49,9 @@ mod tests {
     #[test]
     fn a_long_comment_round_trips_through_labels() {
         let text = "a=b 训练 ".repeat(30);
-        let pair = |word: &String| {
-            let (name, value) = word.strip_prefix("--label=")?.split_once('=')?;
-            (value.len() <= MAX_LABEL_BYTES).then(|| (name.to_owned(), value.to_owned()))
-        };
-        let labels: HashMap<String, String> = options(Some(&text), Some(4)).iter().filter_map(pair).collect();
+        let labels: HashMap<String, String> = of_job(Some(&text), Some(4)).into_iter().collect();
+        assert!(labels.values().all(|value| value.len() <= MAX_LABEL_BYTES));
         assert_eq!((comment(&labels), labels[TASKS].as_str()), (text, "4"));
-        assert_eq!(options(None, Some(1)), [""; 0]);
+        assert_eq!(of_job(None, Some(1)), []);
     }
 }

@@ -72,20 +72,6 @@ impl Size {
         }
         Ok(Self { nodes: Some(nodes), tasks: tasks.or(per_node.map(|each| each.saturating_mul(nodes))) })
     }
-
-    /// The line with the counts spelled out.
-    pub fn apply(self, line: &Line) -> Result<Line, SlurmError> {
-        let (gpus, mut explicit) = (GpuOptions::parse(line)?, line.clone());
-        let Some(nodes) = self.nodes else { return Ok(explicit) };
-        explicit.set("nodes", nodes);
-        if let Some(tasks) = self.tasks {
-            explicit.set("ntasks", tasks);
-            if let Some(each) = line.number("ntasks-per-gpu")?.filter(|_| gpus.total.or(gpus.per_node).is_none()) {
-                explicit.set("gpus", tasks.div_ceil(each));
-            }
-        }
-        Ok(explicit)
-    }
 }
 
 #[cfg(test)]

@@ -3,19 +3,22 @@
 pub mod show;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::process::ExitCode;
 
 use api_model::request::update::{self as changeable, Field, UpdateOption};
+use api_model::request::{Input, JobRequest};
 use client::array::all_indexes;
 use client::connect::feature_level::require_level_of;
 use client::connect::follow::Follower;
 use client::connect::{client, refuse_home_array, runtime, user};
 use client::global::Global;
-use client::job::changes::NewOptions;
+use client::job::JobArgs;
+use client::job::changes::add_options;
 use client::partitions;
 use client::requirements::Needs;
 use client::selectors::{JobSelector, Motive, ResolvedJobs, Target, TaskAction};
-use client::values::change_ms;
+use client::values::{change_ms, node_names};
 use job_runtime::slurm_env::hostlist;
 use proto::error::detailed;
 use proto::{Client, v1};
@@ -30,11 +33,12 @@ use crate::options::getopt::Arity::{Nothing, Perhaps, Value};
 use crate::options::getopt::Support::{But, Idle, Yes};
 use crate::options::getopt::{Line, Opt, Program, opt};
 use crate::options::{constraint, dependency};
+use crate::query::accounts::Accounts;
 use crate::query::job_view::SlurmJob;
 use crate::query::lookup::{self, SlurmJobQuery, SlurmJobRef};
 use crate::query::steps::JobStep;
 use crate::query::{labels, nodes, steps};
-use crate::submit::request;
+use crate::submit::{request, timing, translation};
 use show::Record;
 
 const OPTIONS: &[Opt] = &[
@@ -325,7 +329,8 @@ async fn is_requeuing(client: &Client, job_id: u64) -> Result<bool, SlurmError> 
 fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let (mut jobs, mut limit, mut wanted) = ("", None, v1::UpdateJobRequest { user: user(), ..Default::default() });
     let (mut needs, mut cpus, mut comment) = (Needs::default(), None, None);
-    let mut options = NewOptions::default();
+    let mut new = JobArgs::default();
+    let mut options = Vec::new();
     let mut words = words.iter().copied();
     while let Some(word) = words.next() {
         // `update job 17` is `update job=17`.
@@ -363,7 +368,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
                     "update NodeName is not supported: use ares node drain or ares node resume",
                 ));
             }
-            _ => options.0.push(shared_option(name, value)?),
+            _ => options.push(set_shared_option(&mut new.request, name, value)?),
         }
     }
     if let Some(text) = &limit {
@@ -375,13 +380,13 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let client = client(global)?;
     runtime()?.block_on(async {
         wanted.needs = needs.read(&client).await?;
-        for (_, account) in options.0.iter_mut().filter(|(option, _)| option.field == Field::Tenant) {
-            let mut line = Line::default();
-            line.set("account", &*account);
-            request::match_case(&client, &mut line).await?;
-            line.value("account").unwrap_or_default().clone_into(account);
+        if !new.request.tenant.is_empty() {
+            new.request.tenant = Accounts::load(&client).await?.stored_name(&new.request.tenant);
         }
-        options.add_to(&client, &mut wanted).await.map_err(request::in_theirs)?;
+        let new_nodes = options.iter().any(|option| option.field == Field::Nodes).then_some(new.request.nodes);
+        if !options.is_empty() {
+            add_options(&client, new, &options, &mut wanted).await?;
+        }
         require_level_of(&client, &wanted).await?;
         let mut refusals: Vec<SlurmError> = Vec::new();
         for job_id in ids(&client, global, jobs, None).await? {
@@ -399,7 +404,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             }
             if cpus.is_some() || needs.mem.is_some() {
                 let mut shape = lookup::job(&client, job_id).await?.and_then(|job| job.spec?.shape).unwrap_or_default();
-                shape.nodes = options.value(Field::Nodes).and_then(|nodes| nodes.parse().ok()).unwrap_or(shape.nodes);
+                shape.nodes = new_nodes.unwrap_or(shape.nodes);
                 share(request.needs.get_or_insert_default(), cpus, &shape);
             }
             if let Some(comment) = comment {
@@ -426,26 +431,43 @@ fn invalid_number(word: &str) -> SlurmError {
     SlurmError::new(format!("Invalid numeric value in {word}"))
 }
 
-/// The option of a submission that this name stands for, with its value as `ares submit` takes it.
-fn shared_option(name: &str, value: &str) -> Result<(&'static UpdateOption, String), SlurmError> {
-    let has_name = |option: &&UpdateOption| option.slurm.iter().any(|known| known.eq_ignore_ascii_case(name));
-    let Some(option) = changeable::OPTIONS.iter().find(has_name) else {
-        let instead = match name.to_ascii_lowercase().as_str() {
-            "duration" | "endtime" | "nodes" | "nodecnt" => "see scontrol --help, or ares reservation set",
-            _ => "see scontrol --help",
-        };
-        return Err(SlurmError::new(format!("update {name} is not supported: {instead}")));
+/// Sets the field of a submission that this name stands for, and returns its option. An empty value is the default.
+fn set_shared_option(request: &mut JobRequest, name: &str, value: &str) -> Result<&'static UpdateOption, SlurmError> {
+    let mut options = changeable::OPTIONS.iter();
+    let option = options.find(|option| option.slurm.iter().any(|known| known.eq_ignore_ascii_case(name)));
+    let option = option.ok_or_else(|| unsupported_update(name))?;
+    let word = format!("{name}={value}");
+    match option.field {
+        Field::Nodes => {
+            let least = value.split('-').next().unwrap_or_default();
+            request.nodes = least.parse::<NonZeroU32>().map_err(|_| invalid_number(&word))?.get();
+        }
+        Field::Nodelist => request.nodelist.extend(node_names(name, &[value.to_owned()])?),
+        Field::Exclude => request.exclude.extend(node_names(name, &[value.to_owned()])?),
+        Field::Tenant => value.clone_into(&mut request.tenant),
+        Field::Reservation => value.clone_into(&mut request.reservation),
+        Field::Begin => request.begin = new_time(value)?,
+        Field::Deadline => request.deadline = new_time(value)?,
+        Field::NoRequeue if ["0", "1"].contains(&value) => request.no_requeue = value == "0",
+        Field::NoRequeue => return Err(invalid_number(&word)),
+        Field::MailType if value.is_empty() => {}
+        Field::MailType => request.mail_type.extend(translation::mail_types(name, value)?),
+        Field::MailUser => value.clone_into(&mut request.mail_user),
+        _ => return Err(unsupported_update(name)),
+    }
+    Ok(option)
+}
+
+fn new_time(text: &str) -> Result<Input<i64>, SlurmError> {
+    if ["", "now"].contains(&text) { Ok(Input::Text(text.to_owned())) } else { timing::point(text) }
+}
+
+fn unsupported_update(name: &str) -> SlurmError {
+    let instead = match name.to_ascii_lowercase().as_str() {
+        "duration" | "endtime" | "nodes" | "nodecnt" => "see scontrol --help, or ares reservation set",
+        _ => "see scontrol --help",
     };
-    let value = match (option.field, value) {
-        // Of a range, the least.
-        (Field::Nodes, _) => value.split('-').next().unwrap_or_default().to_owned(),
-        (Field::Begin | Field::Deadline, "" | "now") => value.to_owned(),
-        (Field::Begin | Field::Deadline, _) => request::point(value)?,
-        (Field::NoRequeue, "0" | "1") => (value == "0").to_string(),
-        (Field::NoRequeue, _) => return Err(invalid_number(&format!("{name}={value}"))),
-        _ => value.to_owned(),
-    };
-    Ok((option, value))
+    SlurmError::new(format!("update {name} is not supported: {instead}"))
 }
 
 /// The time limits of an array's tasks that have started and not ended, by job ID.
@@ -536,6 +558,17 @@ fn write_script(words: &[&str], global: &Global) -> Result<(), SlurmError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_slurm_name_of_a_changeable_option_sets_its_field() {
+        for option in changeable::OPTIONS {
+            let value = if [Field::Nodes, Field::NoRequeue].contains(&option.field) { "1" } else { "" };
+            for name in option.slurm {
+                let set = set_shared_option(&mut JobRequest::default(), name, value);
+                assert_eq!(set.map(|set| set.field), Ok(option.field), "{name}");
+            }
+        }
+    }
 
     #[test]
     fn scontrol_expands_host_lists() {
