@@ -30,10 +30,8 @@ pub(super) fn leave_out(names: &mut Vec<String>, known: &[v1::Node]) -> Vec<Stri
     for (reason, group) in kept {
         names.retain(|name| !group.contains(&name.as_str()));
         let list = hostlist(group);
-        sentences.push(format!(
-            "Left out of service for \"{}\": {list}. To end that, run ares node resume '{list}'",
-            reason
-        ));
+        sentences
+            .push(format!("Left out of service for \"{reason}\": {list}. To end that, run ares node resume '{list}'"));
     }
     sentences
 }

@@ -115,7 +115,7 @@ fn done(global: &Global, name: &str, what: &str) -> Outcome {
     eprintln!("Priority {name} {what}.");
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "priority": name })),
-        Format::Name => output::data_line(&name),
+        Format::Name => output::data_line(name),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)

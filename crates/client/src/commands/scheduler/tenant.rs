@@ -155,7 +155,7 @@ fn done(global: &Global, name: &str, what: &str) -> Outcome {
     eprintln!("Tenant {name} {what}.");
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "tenant": name })),
-        Format::Name => output::data_line(&name),
+        Format::Name => output::data_line(name),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)
@@ -317,7 +317,7 @@ fn show(name: &str, global: &Global) -> Outcome {
     };
     match global.output {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Tenant::new(tenant))),
-        Format::Name => output::data_line(&name),
+        Format::Name => output::data_line(name),
         Format::Table => {
             let limit_of = |ms: u64| if ms == 0 { "none".to_owned() } else { age(ms) };
             let limit = format!("{}, at most {}", limit_of(tenant.default_limit_ms), limit_of(tenant.max_limit_ms));

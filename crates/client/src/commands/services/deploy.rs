@@ -66,7 +66,7 @@ pub(super) fn print(service: &view::Service, format: Format) {
     let name = &service.name;
     match (format, &service.url) {
         (Format::Json | Format::Jsonl, _) => output::json(&view::to_json(service)),
-        (Format::Name, _) => output::data_line(&name),
+        (Format::Name, _) => output::data_line(name),
         (Format::Table, Some(url)) => println!("{url}"),
         (Format::Table, None) => {
             eprintln!("The replica has no --service-listen address. Connect with ares forward {name} 8000.");

@@ -69,7 +69,7 @@ pub(super) async fn show(client: &Client, name: &ServiceName, format: Format) ->
     let service = view::Service::new(&message);
     match format {
         Format::Json | Format::Jsonl => output::json(&view::to_json(service)),
-        Format::Name => output::data_line(&name),
+        Format::Name => output::data_line(name),
         Format::Table => {
             println!("{}", summary(&service));
             if let Some(job_id) = service.waiting_job
