@@ -25,13 +25,6 @@ macro_rules! eprintln {
     };
 }
 
-#[macro_export]
-macro_rules! print {
-    ($($arg:tt)*) => {
-        $crate::output::data(&std::fmt::format(format_args!($($arg)*)))
-    };
-}
-
 pub mod agents;
 pub mod array;
 pub mod commands;

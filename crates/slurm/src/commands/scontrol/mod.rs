@@ -15,6 +15,7 @@ use client::connect::{client, refuse_home_array, runtime, user};
 use client::global::Global;
 use client::job::JobArgs;
 use client::job::changes::add_options;
+use client::output;
 use client::partitions;
 use client::requirements::Needs;
 use client::selectors::{JobSelector, Motive, ResolvedJobs, Target, TaskAction};
@@ -143,7 +144,7 @@ fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), Sl
         return Ok(());
     }
     if begins(what, "config", 1) {
-        print!("{}", show::config());
+        output::data(&show::config());
         return Ok(());
     }
     let client = client(global)?;
@@ -545,7 +546,7 @@ fn write_script(words: &[&str], global: &Global) -> Result<(), SlurmError> {
         return Err(SlurmError::new(format!("job {job_id} was submitted without a script")));
     }
     match words.get(1) {
-        Some(&"-") => print!("{script}"),
+        Some(&"-") => output::data(&script),
         named => {
             let name = named.map_or_else(|| format!("slurm-{job_id}.sh"), |name| (*name).to_owned());
             std::fs::write(&name, script)?;
