@@ -5,5 +5,6 @@ mod history;
 mod leases;
 mod nvml;
 mod prerequisites;
+mod reasons;
 mod service;
 mod setup;
