@@ -302,6 +302,12 @@ pub fn plain_usage(mut error: clap::Error, args: &[OsString]) -> clap::Error {
         let tips = tips.iter().filter(|tip| !tip.to_string().contains("as a value, use")).cloned().collect();
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
     }
+    // The message has several lines, so a newline in a quoted word would pass for one of clap's own.
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand] {
+        if let Some(ContextValue::String(word)) = error.get(kind) {
+            error.insert(kind, ContextValue::String(client::output::visible(word)));
+        }
+    }
     if error.get(ContextKind::Usage).is_some() {
         let mut command = crate::Cli::command();
         command.build();

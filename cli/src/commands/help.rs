@@ -43,7 +43,7 @@ pub fn run(args: Args) -> Outcome {
         Some("exit-codes") => output::data(EXIT_CODES),
         Some("environment") => output::data(ENVIRONMENT),
         Some("job-schema") => output::data_line(format!("{:#}", schema())),
-        _ => output::data(&of_command(&args.topic)?),
+        _ => output::data(&of_command(&args.topic)?.to_string()),
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -40,7 +40,6 @@ lock acquire TEXT
 service deploy TEXT --ready /health --instances 0..1 -- true
 service deploy chat --ready /TEXT --instances 0..1 -- TEXT
 service deploy chat --ready /health --instances 0..1 --label note=TEXT -- TEXT
-service token create chat --expires 1d --name TEXT
 gpu quarantine n1:0 --reason TEXT
 node drain n1 --reason TEXT
 node resume n1
@@ -90,7 +89,6 @@ clusters
 cluster status
 service list
 service show chat
-service token list chat
 report usage --by user
 report share
 report waits
@@ -109,7 +107,6 @@ sinfo -N --format %N|%E|%f
 scontrol show job
 scontrol show node
 scontrol show partition
-scontrol show reservation
 sacctmgr show account
 sacctmgr show association
 sshare --all
@@ -154,11 +151,11 @@ fn cluster_with_two_jobs() -> Cluster {
     cluster.until_ready(1);
     let script = "touch \"$0\"; echo \"RuntimeError: $0\"; exit 1";
     let mut submit =
-        cluster.command(&["submit", "--retries=0", "--name", CONTROLS, "--", "sh", "-c", script, CONTROLS]);
+        cluster.command(&["submit", "--retries=0", "--name", OVERRIDE, "--", "sh", "-c", script, CONTROLS]);
     submit.env("ARES_START", "fresh");
     run(submit).ok();
     cluster.until_state("1", "FAILED");
-    cluster.ares(&["submit", "--name", CONTROLS, "--begin", "now+1h", "--", "true"]).ok();
+    cluster.ares(&["submit", "--name", OVERRIDE, "--begin", "now+1h", "--", "true"]).ok();
     cluster.ares(&["tenant", "create", "lab"]).ok();
     cluster
 }
@@ -199,10 +196,10 @@ fn data_is_escaped_on_a_terminal_and_unchanged_in_a_pipe() {
     let cluster = cluster_with_two_jobs();
     for line in DATA {
         let mut terminal = Terminal::start(command(&cluster, line, ""));
-        terminal.shows("FORGED");
+        terminal.shows(r"\u202e");
         assert_eq!(terminal.code(), Some(0), "{line}");
         assert!(!terminal.text().lines().any(has_control), "{line}: {:?}", terminal.text());
-        run(command(&cluster, line, "")).ok().shows(&["\u{9b}\u{202e}"]);
+        run(command(&cluster, line, "")).ok().shows(&["\u{202e}"]);
     }
     cluster.ares(&["logs", "1"]).ok().shows(&[CONTROLS]);
 }

@@ -95,7 +95,7 @@ mod tests {
     fn the_durable_offset_encoding_is_stable() {
         let known = DurableOffset { segment: 3, offset: 500 };
         let bytes = encode(known);
-        let hex = hex::encode(&bytes);
+        let hex = hex::encode(bytes);
         assert_eq!(hex, "4152455353594e430529350103000000f4010000000000000e84ed23");
         assert_eq!(decode(&bytes), Some(known));
         assert_eq!(decode(&bytes[1..]), None);

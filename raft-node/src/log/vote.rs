@@ -140,7 +140,7 @@ mod tests {
         let known = DurableOffset { segment: 3, offset: 500 };
         let bytes = encode(vote, known);
         assert_eq!(decode(&bytes), Some((VERSION, vote, known)));
-        let hex = hex::encode(&bytes);
+        let hex = hex::encode(bytes);
         assert_eq!(hex, "41524553564f54450629350101010700000000000000090000000000000003000000f401000000000000901026f2");
     }
 }
