@@ -218,10 +218,6 @@ impl World {
                 },
                 Err(_) => return self.answer(at, &waiter, RpcResponse::RegisterRefused),
             },
-            // Like the API, it first returns to a level that can store the extensions. The agent then tries again.
-            Rpc::History { extensions, .. } if !extensions.is_empty() && self.level_at(at) < 4 => {
-                return self.raise_level(at);
-            }
             Rpc::History { parts, extensions, reply } => {
                 let (state, node) = (&self.replicas[at].state, NodeId(reply.node_id));
                 let parts = parts.iter().filter_map(|part| requests::past_part(part.clone(), self.present(at)));
