@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use proto::client::JOIN_TOKEN;
+use proto::desired::Mirror;
 use proto::v1::agent_files_server::{AgentFiles, AgentFilesServer};
 use proto::v1::agent_logs_server::{AgentLogs, AgentLogsServer};
 use proto::v1::agents_client::AgentsClient;
@@ -17,6 +18,7 @@ use proto::v1::{
     AgentMessage, Desired, HeartbeatAck, LeaderMessage, MachineFacts, RegisterReply, RegisterRequest, leader_message,
 };
 use proto::{Failure, reason, v1};
+use raft_node::api::requests::{self, ArrivalContext};
 use raft_node::server::{self, Mode, Options, Running};
 use statemachine::record::StoredReply;
 use statemachine::{Cmd, Command, JobId, Outcome, Reply};
@@ -27,6 +29,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
+use vocabulary::release::PREVIOUS;
 
 use crate::support::{SOON, free_addr, until};
 
@@ -41,6 +44,7 @@ pub struct Agent {
 pub struct Session {
     pub out: mpsc::Sender<AgentMessage>,
     from_leader: Streaming<LeaderMessage>,
+    mirror: Mirror,
 }
 
 fn machine() -> MachineFacts {
@@ -87,7 +91,7 @@ impl Agent {
         let (out, messages) = mpsc::channel(4);
         let request = self.joining(ReceiverStream::new(messages));
         let from_leader = self.client.session(request).await.expect("the leader listens").into_inner();
-        Session { out, from_leader }
+        Session { out, from_leader, mirror: Mirror::default() }
     }
 
     pub fn beat(&self, heartbeat: u64) -> AgentMessage {
@@ -109,9 +113,13 @@ impl Session {
         tokio::time::timeout(SOON, next).await.unwrap_or_else(|_| panic!("no {what} within time"))
     }
 
+    /// The whole set after its next change.
     async fn desired(&mut self) -> Desired {
-        self.next("desired set", |what| if let leader_message::What::Desired(set) = what { Some(set) } else { None })
-            .await
+        use leader_message::What;
+        let update =
+            self.next("desired set", |what| matches!(what, What::Desired(_) | What::Changes(_)).then_some(what)).await;
+        let Some(What::Desired(set)) = self.mirror.whole(update) else { panic!("a change was missed") };
+        set
     }
 
     async fn changes(&mut self) -> v1::DesiredChanges {
@@ -161,6 +169,67 @@ async fn cluster(dir: &TempDir) -> Running {
 async fn nodes(at: &Running) -> Vec<v1::Node> {
     let mut client = ClusterClient::connect(format!("http://{}", at.api_addr)).await.expect("it listens");
     client.list_nodes(v1::ListNodesRequest::default()).await.expect("listed").into_inner().nodes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_agents_of_the_previous_release_or_later_can_register() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let running = cluster(&dir).await;
+    let mut agent = Agent::register(&running).await;
+    for version in ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"] {
+        let old = MachineFacts { version: version.into(), ..machine() };
+        let refusal = Failure::from(agent.after(old, agent.node.epoch).await.expect_err("it is too old"));
+        assert_eq!(refusal.reason, reason::CONFLICT.name, "no release exits on this reason");
+        assert!(refusal.message.contains(PREVIOUS), "{refusal:?}");
+    }
+    for version in [PREVIOUS, env!("CARGO_PKG_VERSION")] {
+        let served = MachineFacts { version: version.into(), ..machine() };
+        agent.node = agent.after(served, agent.node.epoch).await.expect("registered");
+        assert_eq!(nodes(&running).await[0].version, version);
+    }
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_agent_that_registered_before_the_upgrade_gets_no_work_until_it_is_upgraded() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let running = cluster(&dir).await;
+    let mut agent = Agent::register(&running).await;
+    // This is what an old leader stored.
+    let request = RegisterRequest {
+        machine: Some(MachineFacts { version: "0.5.0".into(), ..machine() }),
+        after_epoch: agent.node.epoch,
+        ..Default::default()
+    };
+    let register = requests::register(request, ArrivalContext { level: 7, real_ms: 0 }).expect("valid fields");
+    let cmd = Cmd { request: None, actor: "tests".into(), body: Command::RegisterNode(Box::new(register)) };
+    let outcome = running.replica.propose(cmd).await.expect("committed").0;
+    let Outcome::Done(Reply::Registered { epoch, .. }) = outcome else { panic!("{outcome:?}") };
+    agent.node.epoch = epoch;
+    let job = submit(&running).await;
+
+    let mut session = agent.connect().await;
+    for heartbeat in 0..3 {
+        session.out.send(agent.beat(heartbeat)).await.expect("sent");
+        let answer = session.next("answer", Some).await;
+        let leader_message::What::Reregister(refusal) = answer else { panic!("{answer:?}") };
+        assert!(!refusal.superseded, "a superseded agent would kill its jobs");
+    }
+    let report =
+        v1::SyncCheckpointsRequest { node: "n1".into(), machine_id: machine().machine_id, ..Default::default() };
+    let report = agent.joining(report);
+    let refusal = agent.client.sync_checkpoints(report).await.expect_err("it would delete copies");
+    assert_eq!(Failure::from(refusal).reason, reason::CONFLICT.name);
+    let node = nodes(&running).await.remove(0);
+    assert_eq!((node.state.as_str(), node.leases), ("SILENT", 0));
+    assert!(node.reason.contains("0.5.0") && node.reason.contains(PREVIOUS), "{}", node.reason);
+
+    agent.node = agent.after(machine(), epoch).await.expect("registered");
+    let mut session = agent.connect().await;
+    session.out.send(agent.beat(1)).await.expect("sent");
+    while !session.desired().await.leases.iter().any(|lease| lease.job_id == job.0) {}
+    drop(session);
+    running.stop().await;
 }
 
 /// A fake agent that only answers identity probes.
@@ -236,18 +305,14 @@ async fn another_server_at_a_dead_agents_address_does_not_reject_its_successor()
     let serving = Server::builder().add_service(AgentFilesServer::new(Other(Arc::default())));
     tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
 
-    // An agent of 0.1.0 responds like this server, because it lacks the Identify RPC.
-    for (id, version, expected) in [(1, "0.1.0", reason::IDENTITY_CONFLICT), (2, "0.2.0", reason::BUSY)] {
-        let named = MachineFacts { name: format!("n{id}"), version: version.into(), ..machine() };
-        let older = MachineFacts { address: address.clone(), machine_id: vec![id; 16].into(), ..named.clone() };
-        let mut agent = Agent::of(&running, older).await;
-        let mut session = agent.connect().await;
-        session.out.send(agent.beat(1)).await.expect("sent");
-        session.acknowledged(1).await;
-        let successor = MachineFacts { machine_id: vec![9; 16].into(), ..named };
-        let failure = Failure::from(agent.after(successor, agent.node.epoch).await.expect_err("it may be alive"));
-        assert_eq!(failure.reason, expected.name, "{version}: {failure:?}");
-    }
+    let older = MachineFacts { address: address.clone(), machine_id: vec![2; 16].into(), ..machine() };
+    let mut agent = Agent::of(&running, older).await;
+    let mut session = agent.connect().await;
+    session.out.send(agent.beat(1)).await.expect("sent");
+    session.acknowledged(1).await;
+    let successor = MachineFacts { machine_id: vec![9; 16].into(), ..machine() };
+    let failure = Failure::from(agent.after(successor, agent.node.epoch).await.expect_err("it may be alive"));
+    assert_eq!(failure.reason, reason::BUSY.name, "{failure:?}");
     running.stop().await;
 }
 
@@ -423,7 +488,7 @@ async fn only_a_small_job_body_is_sent_with_its_lease() {
     let running = cluster(&dir).await;
     let mut agent = Agent::register(&running).await;
     let mut session = agent.connect().await;
-    session.out.send(AgentMessage { takes_changes: true, ..agent.beat(1) }).await.expect("sent");
+    session.out.send(agent.beat(1)).await.expect("sent");
     session.desired().await;
     let mut jobs = JobsClient::connect(format!("http://{}", running.api_addr)).await.expect("it listens");
     for (bytes, comes_along) in [(100, true), (20_000, false)] {
@@ -563,7 +628,13 @@ async fn a_gpu_fault_is_matched_by_uuid_rather_than_slot() {
     let mut cluster = ClusterClient::connect(format!("http://{}", running.api_addr)).await.expect("it listens");
     for (gpu, out_reason) in [(1, ""), (2, "odd results")] {
         let (request_id, node) = (proto::request_id(), "n1".to_owned());
-        let admin = v1::SetGpuAdminRequest { request_id, node, gpu_uuid: uuid(gpu), out_reason: out_reason.into() };
+        let admin = v1::SetGpuAdminRequest {
+            request_id,
+            node,
+            gpu_uuid: uuid(gpu),
+            out_reason: out_reason.into(),
+            for_reset: false,
+        };
         cluster.set_gpu_admin(admin).await.expect("changed");
     }
     assert_eq!(healths().await, ["OK", "OK", "QUARANTINED"]);
