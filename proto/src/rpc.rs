@@ -45,19 +45,6 @@ pub enum Proof {
     Nothing,
     /// The cluster's join token.
     Token,
-    /// The join token, from feature level 2 on: replicas of the first release don't send it.
-    TokenFromLevel2,
-}
-
-impl Proof {
-    /// Whether a cluster of this feature level asks for the join token.
-    pub fn is_token(self, level: u16) -> bool {
-        match self {
-            Proof::Nothing => false,
-            Proof::Token => true,
-            Proof::TokenFromLevel2 => level >= 2,
-        }
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -237,7 +224,7 @@ impl Rpc {
             | Rpc::PeerMembership
             | Rpc::PeerIntroduce
             | Rpc::PeerTryLarge
-            | Rpc::PeerRenew => (Replica, TokenFromLevel2),
+            | Rpc::PeerRenew => (Replica, Token),
         };
         Rule { caller, proof }
     }

@@ -140,11 +140,7 @@ fn reasons() -> String {
 
 /// What the calls of an open cluster must carry.
 fn calls() -> String {
-    let rows = [
-        (Proof::Nothing, "nothing"),
-        (Proof::Token, "the join token"),
-        (Proof::TokenFromLevel2, "the join token, from feature level 2 on"),
-    ];
+    let rows = [(Proof::Nothing, "nothing"), (Proof::Token, "the join token")];
     rules("what a call must carry", &rows, |rule| rule.proof, |_| true)
 }
 

@@ -453,26 +453,6 @@ fn a_restored_cluster_recovers_a_version_that_the_saving_node_has_lost() {
 }
 
 #[test]
-fn copies_survive_a_backup_from_before_the_upgrade() {
-    let mut site = Site::new(2, &[0]);
-    let backup = site.world.state.clone();
-    site.save();
-    site.settle();
-    site.world.state = backup;
-    site.run(Command::Restore { generation: 1, within_ms: 0 });
-    site.world.state.meta.level = 3;
-    assert!(!sync::proves_upgrade(&site.world.state, &Default::default()));
-    site.restart(0);
-    let copies = site.agents[0].disk.values().cloned().collect();
-    let request = proto::v1::SyncCheckpointsRequest { copies, ..Default::default() };
-    let reply = sync::reply(&site.world.state, &Default::default(), node(0), &request, |_, _| None);
-    assert_eq!(reply.assignments.len(), 1, "the copy stays if the level cannot be raised");
-    site.restart(1);
-    site.settle();
-    assert_eq!(site.saved(), [(1, 2)]);
-}
-
-#[test]
 fn a_report_that_changes_no_checkpoint_notifies_no_node() {
     let site = with_durable(2, &[0]);
     let (before, mut set) = (&site.world.state.checkpoints, site.set());

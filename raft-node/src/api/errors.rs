@@ -65,7 +65,6 @@ pub fn level(api: &Api, error: LevelError) -> Status {
         LevelError::NotLeader => error::not_leader(api.leader_addr().as_deref()),
         LevelError::TooOld(what) => error::refusal(reason::LEVEL_TOO_OLD, what),
         LevelError::NotProposed(error) => not_proposed(api, error),
-        LevelError::Member(error) => membership(api, error),
     }
 }
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, Either};
 use proto::client::{CLUSTER, JOIN_TOKEN};
-use proto::rpc::Caller;
+use proto::rpc::{Caller, Proof};
 use proto::{Rpc, Secret, error, reason};
+use statemachine::FLOOR;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
@@ -108,6 +109,7 @@ impl AuthLayer {
         let rpc =
             rpc.ok_or_else(|| Status::unimplemented(format!("this replica does not support the method {path}")))?;
         self.check_destination(headers)?;
+        self.check_floor(rpc)?;
         // `PeerIntroduce` is exempt, because its response informs a replica of its removal.
         if let Some(shared) = self.shared.as_ref().filter(|_| self.is_secure && rpc != Rpc::PeerIntroduce)
             && shared.with_state(|state| node_certificates::was_removed(peer, state))
@@ -132,7 +134,7 @@ impl AuthLayer {
         // A replica's certificate replaces the join token, which may differ between replicas while the cluster becomes
         // secure.
         if self.is_secure
-            || !rpc.rule().proof.is_token(self.applied.borrow().level)
+            || rpc.rule().proof == Proof::Nothing
             || PresentedCredentials::from_request(peer, headers).machine == Some(Role::Replica)
         {
             return Ok(());
@@ -143,6 +145,16 @@ impl AuthLayer {
             return Err(error::refusal(reason::JOIN_TOKEN_REFUSED, what));
         }
         Ok(())
+    }
+
+    /// Keeps a state below the floor from every service on the client port. The status still answers, since it shows an
+    /// operator why no leader has raised the level.
+    fn check_floor(&self, rpc: Rpc) -> Result<(), Status> {
+        let is_peer_port = self.replica.is_some();
+        if is_peer_port || rpc == Rpc::ClusterStatus || self.applied.borrow().level >= FLOOR {
+            return Ok(());
+        }
+        Err(error::refusal(reason::NOT_LEADER, "this replica is starting, and has not caught up with a leader yet"))
     }
 
     /// Rejects clients that connected to the peer port, and names the right address.
@@ -261,6 +273,27 @@ mod tests {
             request.headers_mut().remove(REPLICA);
             let refusal = replicas.admit(&mut request).expect_err("it is no replica");
             assert!(refusal.message().ends_with("clients and agents use r1:7401"), "{via:?}: {refusal}");
+        }
+    }
+
+    #[test]
+    fn below_the_floor_only_peers_and_the_status_are_served() {
+        for level in 1..=statemachine::LEVEL {
+            let (_, applied) = watch::channel(Applied { level, ..Applied::default() });
+            let clients = AuthLayer::of_clients("c0", &"secret".into(), applied.clone());
+            let replicas = AuthLayer::of_replicas("c0", (7, "r1:7401"), &"secret".into(), applied);
+            for rpc in Rpc::ALL.iter().copied() {
+                let is_peer_call = rpc.path().contains(".Peer/");
+                let port = if is_peer_call { &replicas } else { &clients };
+                let mut request = Request::new(Body::empty());
+                *request.uri_mut() = rpc.path().parse().expect("a path");
+                for (key, value) in [(CLUSTER, "c0"), (REPLICA, "7"), (JOIN_TOKEN, "secret")] {
+                    request.headers_mut().insert(key, value.parse().expect("plain ASCII"));
+                }
+                let is_served = level >= FLOOR || is_peer_call || rpc == Rpc::ClusterStatus;
+                let expected = if is_served { Ok(()) } else { Err(tonic::Code::Unavailable) };
+                assert_eq!(port.admit(&mut request).map_err(|status| status.code()), expected, "{rpc:?} at {level}");
+            }
         }
     }
 }

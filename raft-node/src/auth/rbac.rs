@@ -39,7 +39,7 @@ pub(crate) fn authorize(
     };
     // During key rotation a peer may have a different join token, so its certificate is enough.
     let is_replica = credentials.machine == Some(trust::Role::Replica);
-    if credentials.join_token == Some(false) && !is_replica && rpc.rule().proof.is_token(state.meta.level) {
+    if credentials.join_token == Some(false) && !is_replica && rpc.rule().proof == proto::rpc::Proof::Token {
         join_token(credentials)?;
     }
     let person = credentials.authenticate(state, now_ms)?;

@@ -141,12 +141,6 @@ impl v1::agents_server::Agents for Api {
         let v1::ReportHistoryRequest { node_id, epoch, parts, is_last, lease_extensions } = request.into_inner();
         let node = NodeId(node_id);
         self.replica.with_state(|state| machine.check(state, node))?;
-        if !lease_extensions.is_empty()
-            && self.replica.with_state(|state| state.meta.level < 4 && state.wants_history())
-        {
-            // If this fails, the node stays awaited and the jobs stay held.
-            self.recover_level(node).await?;
-        }
         let lease_extensions = self.replica.with_state(|state| requests::extension_reports(state, &lease_extensions));
         // On any page but the last, an extension confirms that the agent has stored it.
         if let Some(stored) = lease_extensions.first().filter(|_| !is_last)

@@ -16,17 +16,11 @@ impl Api {
         let context = self.context()?;
         let (machine, request) = (CallingMachine::from_request(&request), request.into_inner());
         // The reply tells the agent what to delete, so a deposed leader must not answer.
-        let mut state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let unknown = || error::refusal(reason::NOT_FOUND, "this node has not registered");
         let node = *state.index.node_by_name.get(&request.node).ok_or_else(unknown)?;
         machine.check(&state, node)?;
         state.nodes.get(&node).filter(|it| it.value.machine_id == request.machine_id[..]).ok_or_else(unknown)?;
-        // Agents report their copies before they register, so this precedes the restart of their jobs.
-        if sync::proves_upgrade(&state, &request) {
-            // If this fails, the node keeps its copies and reports them again.
-            let _ = self.recover_level(node).await;
-            state = self.read(v1::ReadMode::Linearizable as i32).await?;
-        }
         // Such a report is not recorded, so it gets no answer even if a later state would allow one.
         let scope = Scope::of(&request);
         if scope.is_too_narrow(&state, node, &request) {

@@ -1,16 +1,11 @@
 //! Collects from the agents of a restored cluster what ran since the backup.
 
-use std::time::Duration;
-
 use statemachine::command::{Command, RegisterNode};
 use statemachine::record::{History, PastPart};
-use statemachine::{NodeId, State, Token};
+use statemachine::{State, Token};
 use tonic::Status;
 
 use crate::api::Api;
-
-/// Agents repeat an unavailable call at once, and each try queries all replicas.
-const LEVEL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The backup's attempts on the node that its registration does not mention. An agent lists only its recent ones.
 pub(super) fn unlisted(state: &State, register: &RegisterNode) -> Vec<u64> {
@@ -31,19 +26,6 @@ pub(super) fn running_parts(register: &RegisterNode) -> Vec<PastPart> {
 }
 
 impl Api {
-    /// The backup is below level 4, and the node has records that only a cluster at that level makes or can use.
-    pub(super) async fn recover_level(&self, node: NodeId) -> Result<(), Status> {
-        if let Err(error) = self.replica.raise_level(4).await {
-            tracing::warn!(%error, "failed to raise the feature level to recover checkpoints and extended leases");
-            tokio::time::sleep(LEVEL_RETRY_DELAY).await;
-            return Err(Status::unavailable(format!(
-                "the restored cluster must first return to feature level 4: {error}"
-            )));
-        }
-        self.record(format!("node {node}"), "cluster", "feature level 4, as before the restore");
-        Ok(())
-    }
-
     pub(super) async fn commit_history(&self, mut page: History) -> Result<(), Status> {
         let commit = |page: &History| self.commit(None, format!("node {}", page.node), Command::History(page.clone()));
         let is_last = std::mem::take(&mut page.is_last);

@@ -49,14 +49,6 @@ fn content_of(copy: &v1::Shard) -> ShardContent {
     }
 }
 
-/// Whether a restore is in progress from a backup below level 4, and the node's copies prove that the lost cluster had
-/// reached that level.
-pub fn proves_upgrade(state: &State, request: &v1::SyncCheckpointsRequest) -> bool {
-    state.meta.level < 4
-        && (state.wants_history() || !state.index.restoring.is_empty())
-        && request.copies.iter().any(|copy| state.is_before_restore(split(copy.id).0.token))
-}
-
 /// The commands that record the node's report. Jobs for which it changes nothing are left out, so an idle sync adds
 /// nothing to the log.
 pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest) -> Vec<Command> {

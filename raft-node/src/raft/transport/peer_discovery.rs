@@ -437,7 +437,7 @@ fn names(config: &StoredMembership, id: u64) -> bool {
     config.membership().get_node(&id).is_some()
 }
 
-fn members_of(config: &StoredMembership) -> BTreeMap<u64, Peer> {
+pub(crate) fn members_of(config: &StoredMembership) -> BTreeMap<u64, Peer> {
     config.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect()
 }
 

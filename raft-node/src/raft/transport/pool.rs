@@ -16,7 +16,7 @@ use proto::client::JOIN_TOKEN;
 use proto::v1::peer_client::PeerClient;
 use proto::v1::{
     FetchHistoryRequest, FetchSnapshotRequest, HistoryRow, IdentifyReplicaReply, IdentifyReplicaRequest, Introduction,
-    IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, ListUploadsRequest,
+    IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelRequest, ListUploadsRequest,
     MembershipRequest, ReadIndexRequest, SnapshotPart, TryLargeRequest, UploadArchive, UploadChunk,
 };
 use tokio::runtime::Handle;
@@ -101,14 +101,6 @@ impl Interceptor for MetadataInterceptor {
         }
         Ok(request)
     }
-}
-
-/// What a peer reports about its version.
-pub struct PeerVersion {
-    /// The highest feature level that it knows.
-    pub level: u16,
-    /// Whether its join token differs from this replica's.
-    pub other_token: bool,
 }
 
 /// This replica's addresses, and the metadata that identifies it in its calls.
@@ -260,16 +252,13 @@ impl Pool {
         Ok(reply.into_inner().index)
     }
 
-    /// Fetches a peer's supported feature level.
-    pub async fn program(&self, of: u64, peer: &Peer) -> Result<PeerVersion, Status> {
+    /// Fetches the highest feature level that a peer supports.
+    pub async fn supported_level(&self, of: u64, peer: &Peer) -> Result<u16, Status> {
         let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
         match with_timeout(self.request_timeout(), client.known_level(KnownLevelRequest {})).await {
-            Ok(reply) => {
-                let KnownLevelReply { level, other_token } = reply.into_inner();
-                Ok(PeerVersion { level: u16::try_from(level).unwrap_or(u16::MAX), other_token })
-            }
-            // The first release does not have this call.
-            Err(status) if status.code() == Code::Unimplemented => Ok(PeerVersion { level: 1, other_token: false }),
+            Ok(reply) => Ok(u16::try_from(reply.into_inner().level).unwrap_or(u16::MAX)),
+            // A release from before feature levels must be recognised, so that it can be refused.
+            Err(status) if status.code() == Code::Unimplemented => Ok(0),
             Err(status) => Err(status),
         }
     }
@@ -411,7 +400,7 @@ mod tests {
             .block_on(async { Pool::new(1, "00", peer.clone(), &Secret::default(), None, ElectionTimeout::DEFAULT) });
         stands_still.block_on(async { pool.client(2, &peer.peer_addr, TrafficClass::Control).map(drop) }).unwrap();
         of_raft.block_on(async {
-            tokio::spawn(async move { pool.program(2, &peer).await.map(drop) });
+            tokio::spawn(async move { pool.supported_level(2, &peer).await.map(drop) });
             tokio::time::timeout(Duration::from_secs(10), listener.accept()).await.expect("it connects").unwrap();
         });
     }

@@ -8,8 +8,6 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest};
-use proto::Secret;
-use proto::client::JOIN_TOKEN;
 use proto::v1::snapshot_part::What;
 use proto::v1::{
     FetchHistoryRequest, FetchSnapshotRequest, HistoryRow, IdentifyReplicaReply, IdentifyReplicaRequest, Introduction,
@@ -54,7 +52,6 @@ pub struct PeerService {
     pub reads: Reads,
     /// This replica's id in decimal, as in the metadata.
     pub replica: String,
-    pub join_token: Secret,
     pub shared: Arc<Shared>,
     pub caution: CopyGuard,
     pub log: LogReader,
@@ -196,9 +193,8 @@ impl proto::v1::peer_server::Peer for PeerService {
         Ok(Response::new(ReadIndexReply { index }))
     }
 
-    async fn known_level(&self, request: Request<KnownLevelRequest>) -> Result<Response<KnownLevelReply>, Status> {
-        let other_token = !self.join_token.is(metadata_value(&request, JOIN_TOKEN).unwrap_or_default().as_bytes());
-        Ok(Response::new(KnownLevelReply { level: u32::from(LEVEL), other_token }))
+    async fn known_level(&self, _: Request<KnownLevelRequest>) -> Result<Response<KnownLevelReply>, Status> {
+        Ok(Response::new(KnownLevelReply { level: u32::from(LEVEL) }))
     }
 
     async fn identify(
