@@ -4,6 +4,7 @@ mod keyspace;
 mod limits_page;
 mod random_log;
 mod random_state;
+mod recorded_logs;
 mod storage_digest;
 mod storage_image;
 mod storage_kill;
