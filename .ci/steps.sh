@@ -10,6 +10,7 @@ gate       format           rust     120  cargo fmt --all --check
 gate       clippy           rust    3600  cargo clippy --workspace --all-targets --locked -- -D warnings
 gate       tools            scripts  900  fetch_packages
 gate       lint-scripts     scripts  600  .ci/lint-scripts
+gate       lint-levels      scripts   60  .ci/lint-levels
 gate       guide-cases      scripts   60  jepsen-style-tests/scenario frameworks --list
 gate       lint-python      scripts  600  check_python --lint
 gate       lint-workflows   scripts  600  lint_workflows
