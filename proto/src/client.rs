@@ -437,6 +437,7 @@ fn connect_lazy(addr: &str, tls: Option<(Tls, Role)>) -> Result<Channel, Error> 
         code: Code::InvalidArgument,
         message: format!("{addr:?} is not an address: use host:port"),
         retry_after: None,
+        metadata: Default::default(),
     })
 }
 

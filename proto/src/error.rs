@@ -1,6 +1,5 @@
 //! How a refusal crosses the wire: a gRPC status with google.rpc details, built by servers and read by clients.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
@@ -88,7 +87,13 @@ fn details(reason: Reason, metadata: HashMap<String, String>) -> ErrorDetails {
 pub enum Error {
     /// An expected answer: the server decided, and nothing changed.
     #[error("{message}")]
-    Refused { reason: String, code: Code, message: String, retry_after: Option<Duration> },
+    Refused {
+        reason: String,
+        code: Code,
+        message: String,
+        retry_after: Option<Duration>,
+        metadata: BTreeMap<String, String>,
+    },
     /// The call may have taken effect or not: repeating it with the same request id tells.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
@@ -118,7 +123,11 @@ pub struct DetailedError {
 
 impl From<Error> for DetailedError {
     fn from(error: Error) -> Self {
-        Self { error, metadata: BTreeMap::new() }
+        let metadata = match &error {
+            Error::Refused { metadata, .. } => metadata.clone(),
+            _ => BTreeMap::new(),
+        };
+        Self { error, metadata }
     }
 }
 
@@ -128,28 +137,9 @@ impl From<Status> for DetailedError {
     }
 }
 
-tokio::task_local! {
-    /// The metadata of the latest refusal within [`detailed`]. A new field in `Error` would break programs that construct
-    /// or match it.
-    static METADATA: Cell<BTreeMap<String, String>>;
-}
-
-/// Awaits a single client call, and adds the refusal's metadata to its error: `detailed(client.submit_job(request))`.
+/// Awaits a client call, and puts the refusal's metadata beside its error: `detailed(client.submit_job(request))`.
 pub async fn detailed<T>(call: impl Future<Output = Result<T, Error>>) -> Result<T, DetailedError> {
-    let attach = |error| match error {
-        Error::Refused { .. } => DetailedError { error, metadata: METADATA.with(Cell::take) },
-        _ => error.into(),
-    };
-    METADATA.scope(Cell::default(), futures::TryFutureExt::map_err(call, attach)).await
-}
-
-/// Passes a refusal's metadata to the enclosing [`detailed`], if any.
-pub(crate) fn record_metadata(status: &Status) {
-    let _ = METADATA.try_with(|slot| {
-        if let Some(metadata) = metadata(status) {
-            slot.set(metadata);
-        }
-    });
+    Ok(call.await?)
 }
 
 /// A status, taken apart for the retry logic and for messages to users.
@@ -160,6 +150,7 @@ pub struct Failure {
     pub message: String,
     pub leader: Option<String>,
     pub retry_after: Option<Duration>,
+    pub metadata: BTreeMap<String, String>,
 }
 
 impl From<Status> for Failure {
@@ -177,6 +168,7 @@ impl From<Status> for Failure {
             message: describe(&status),
             leader,
             retry_after: status.get_details_retry_info().and_then(|info| info.retry_delay),
+            metadata: metadata(&status).unwrap_or_default(),
         }
     }
 }
@@ -238,6 +230,7 @@ impl From<Failure> for Error {
             code: failure.code,
             message: failure.message,
             retry_after: failure.retry_after,
+            metadata: failure.metadata,
         }
     }
 }
@@ -246,16 +239,11 @@ impl From<Failure> for Error {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn concurrent_calls_keep_their_own_metadata() {
-        let call = async |value: &str| {
-            let status = refusal_with_metadata(reason::CONFLICT, "no", [("key".into(), value.into())].into());
-            record_metadata(&status);
-            tokio::task::yield_now().await;
-            Err::<(), Error>(Failure::from(status).into())
-        };
-        let (a, b) = tokio::join!(detailed(call("a")), detailed(call("b")));
-        assert_eq!([a, b].map(|result| result.unwrap_err().metadata["key"].clone()), ["a", "b"]);
+    #[test]
+    fn an_error_keeps_the_metadata_of_its_refusal() {
+        let sent = BTreeMap::from([("cause".to_owned(), "REQUEST_EXPIRED".to_owned())]);
+        let error = Error::from(Failure::from(refusal_with_metadata(reason::CONFLICT, "refused", sent.clone())));
+        assert_eq!(DetailedError::from(error).metadata, sent);
     }
 
     #[test]

@@ -179,7 +179,6 @@ impl<'a> Attempts<'a> {
     }
 
     fn refusal(&self, addr: &str, status: Status) -> Failure {
-        crate::error::record_metadata(&status);
         let response_metadata = status.metadata().clone();
         let mut failure = Failure::from(status);
         if self.to_leader && failure.reason == reason::DISK_FULL.name {
@@ -199,6 +198,7 @@ impl<'a> Attempts<'a> {
             message: format!("{addr} did not answer within {}", waited(self.began.elapsed())),
             leader: None,
             retry_after: None,
+            metadata: Default::default(),
         }
     }
 

@@ -107,6 +107,7 @@ pub(super) fn ascii(what: &str, text: &str) -> Result<Option<AsciiMetadataValue>
         code: Code::InvalidArgument,
         message: format!("the {what} contains characters that are not plain ASCII"),
         retry_after: None,
+        metadata: Default::default(),
     })?;
     Ok(Some(value))
 }

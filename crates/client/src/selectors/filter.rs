@@ -212,7 +212,7 @@ mod tests {
         let sweep = v1::Job { state: "RUNNING".into(), spec: Some(spec), array: Some(progress), ..Default::default() };
         let facts = Facts { has_rest: true, ..facts };
         for (states, listed, rest) in [("pending", true, true), ("PD,R", true, false), ("failed", false, false)] {
-            let chosen = chosen(&format!("-t {states}"));
+            let chosen = chosen(&format!("--state {states}"));
             assert_eq!((chosen.filter.has(&facts), chosen.takes_rest_of(&sweep)), (listed, rest), "{states}");
         }
         assert!(chosen("--state timed-out").with_ended());

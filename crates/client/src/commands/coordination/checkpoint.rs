@@ -278,7 +278,8 @@ fn await_replication(log: &CheckpointLog, timeout: Duration) -> Result<(), Failu
 
 fn refused(name: &str, message: String) -> Failure {
     let code = reason::find(name).map_or(tonic::Code::Unknown, |reason| reason.code);
-    proto::Error::Refused { reason: name.to_owned(), code, message, retry_after: None }.into()
+    proto::Error::Refused { reason: name.to_owned(), code, message, retry_after: None, metadata: Default::default() }
+        .into()
 }
 
 /// The absolute path, since the next attempt may start in another directory. Text that can't be a file's name, such as

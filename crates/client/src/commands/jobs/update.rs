@@ -370,6 +370,7 @@ mod tests {
             code: tonic::Code::FailedPrecondition,
             message: "limit_ms is 4000, the job has run for 7200000".to_owned(),
             retry_after: None,
+            metadata: Cause::LimitElapsed { limit_ms: 4_000, elapsed_ms: 7_200_000 }.metadata(),
         };
         let failure = refusal("17_5".parse().expect("a task"), 23, error.into());
         assert_eq!(failure.message, "--time-limit is 4 s, the job has run for 2 h");
