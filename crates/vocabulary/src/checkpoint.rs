@@ -13,7 +13,7 @@ pub fn check_path(path: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Default size limit of a managed checkpoint, from level 5 on. It holds 70 billion parameters with Adam's state.
+/// Default size limit of a managed checkpoint. It holds 70 billion parameters with Adam's state.
 pub const MAX_SNAPSHOT_BYTES: u64 = 1024 << 30;
 
 /// Whether this is a valid path of a managed checkpoint, which stays within the work directory.

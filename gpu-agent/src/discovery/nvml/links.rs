@@ -191,7 +191,7 @@ pub(super) fn expected(name: &str, gpus: &[(&str, &[LinkEnd])]) -> u32 {
 }
 
 /// The kind of device at the remote end. It asks the library directly, since the wrapper's `remote_device_type` loses the
-/// answer (0.13.0).
+/// answer (nvml-wrapper 0.13).
 pub(super) fn remote_type(nvml: &Nvml, device: &Device<'_>, link: u32) -> Result<u32, NvmlError> {
     let ask = nvml_sym(nvml.lib().nvmlDeviceGetNvLinkRemoteDeviceType.as_ref())?;
     let mut kind = u32::MAX;
