@@ -201,7 +201,7 @@ async fn an_old_agent_that_registered_before_the_upgrade_gets_no_work_until_it_i
         after_epoch: agent.node.epoch,
         ..Default::default()
     };
-    let register = requests::register(request, ArrivalContext { level: 7, real_ms: 0 }).expect("valid fields");
+    let register = requests::register(request, ArrivalContext { real_ms: 0 }).expect("valid fields");
     let cmd = Cmd { request: None, actor: "tests".into(), body: Command::RegisterNode(Box::new(register)) };
     let outcome = running.replica.propose(cmd).await.expect("committed").0;
     let Outcome::Done(Reply::Registered { epoch, .. }) = outcome else { panic!("{outcome:?}") };

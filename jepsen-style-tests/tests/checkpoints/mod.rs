@@ -338,19 +338,6 @@ fn a_resubmitted_job_keeps_the_copies_after_the_original_expires() {
 }
 
 #[test]
-fn old_agents_neither_store_nor_restore_checkpoints() {
-    let mut site = with_durable(1, &[0]);
-    site.world.register(RegisterNode { version: "0.3.0".into(), ..world::new_node("n2", 2, 1) });
-    site.preempt();
-    assert_eq!((site.world.state.checkpoints_due(), site.start(&[1])), (None, None));
-    site.job = site.world.submit(world::job(world::on_nodes(2).gpus(1)));
-    site.start(&[0, 1]).unwrap();
-    site.save();
-    site.settle();
-    assert_eq!(site.response(), Some(&Response::Unmanaged));
-}
-
-#[test]
 fn a_checkpoint_copy_on_a_removed_node_no_longer_counts_as_a_replica() {
     let mut site = with_durable(2, &[0]);
     site.preempt();
@@ -370,10 +357,8 @@ fn a_delayed_agent_report_does_not_change_which_nodes_hold_a_checkpoint() {
     let outsider = (0..4).map(node).find(|node| !holders.contains(node)).unwrap();
     let surplus = sync::commands(&site.world.state, outsider, &with_copy).remove(0);
     site.run(surplus.clone());
-    assert!(
-        sync::reply(&site.world.state, &Default::default(), outsider, &with_copy, |_, _| None).assignments[0]
-            .is_surplus
-    );
+    let reply = sync::reply(&site.world.state, &Default::default(), outsider, &with_copy, |_, _| None);
+    assert!(reply.assignments.is_empty() && reply.obsolete.is_empty(), "the copy stays as surplus");
 
     site.set_down(0, true);
     site.run(surplus);

@@ -62,7 +62,10 @@ impl Site {
     pub fn with_job(nodes: u8, gang: &[usize], change: impl FnOnce(&mut SubmitJob)) -> Self {
         let mut world = World::new();
         for n in 1..=nodes {
-            world.register(RegisterNode { version: "0.5.0".into(), ..world::new_node(&format!("n{n}"), n, 1) });
+            world.register(RegisterNode {
+                version: vocabulary::release::PREVIOUS.into(),
+                ..world::new_node(&format!("n{n}"), n, 1)
+            });
         }
         let mut submit = world::job(world::on_nodes(gang.len() as u16).gpus(1));
         change(&mut submit);

@@ -1,7 +1,7 @@
 //! Turns requests into commands; a job's fields are in `spec`. Every field is checked here or in apply, and all field
 //! errors of a request are reported at once.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use proto::error::invalid_fields;
 use proto::v1;
@@ -9,7 +9,7 @@ use statemachine::apply::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS};
 use statemachine::command::*;
 use statemachine::nodes::fit::MAX_GPUS;
 use statemachine::record::PastPart;
-use statemachine::record::{Class, Consumption, DeviceLinks, Devices, Evidence, Exit, Finding, GpuUse, Nic};
+use statemachine::record::{Class, Consumption, Evidence, Exit, Finding, GpuUse, Nic};
 use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_name};
 use tonic::{Request, Status};
 
@@ -74,11 +74,9 @@ pub(super) fn user(person: Option<&Person>, name: &str) -> Result<String, Status
     Ok(if name.is_empty() { "anonymous".to_owned() } else { name.to_owned() })
 }
 
-/// The cluster's feature level and time when a request arrived.
+/// The cluster's time when a request arrived.
 #[derive(Clone, Copy, Debug)]
 pub struct ArrivalContext {
-    /// The feature level. Fields of higher levels are dropped.
-    pub level: u16,
     /// Real time; see [`Meta::real_ms`](statemachine::record::Meta::real_ms).
     pub real_ms: u64,
 }
@@ -92,8 +90,7 @@ const START_REPORT_TOLERANCE_MS: u64 = 1;
 impl ArrivalContext {
     /// The real time of an event that an agent reports late; 0 means now.
     fn late_ms(self, ago_ms: u64, tolerance_ms: u64) -> u64 {
-        let is_late = self.level >= 2 && ago_ms > tolerance_ms;
-        if is_late { self.real_ms.saturating_sub(ago_ms).max(1) } else { 0 }
+        if ago_ms > tolerance_ms { self.real_ms.saturating_sub(ago_ms).max(1) } else { 0 }
     }
 }
 
@@ -132,14 +129,14 @@ pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result
         statemachine::record::KillStrength::Weak
     });
     let began_ms = began_ms(&request.running, &request.finished, present);
-    let running = request.running.iter().map(|part| running(part, present, &mut fields)).collect();
+    let running = request.running.iter().map(|part| running(part, &mut fields)).collect();
     let finished = request
         .finished
         .iter()
         .map(|part| FinishedPart {
             token: Token(part.token),
             exits: part.exits.iter().map(|exit| rank_exit(exit, present, &mut fields)).collect(),
-            consumed: consumed(part.consumed, present),
+            consumed: consumed(part.consumed),
         })
         .collect();
     fields.done(RegisterNode {
@@ -165,11 +162,11 @@ pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result
         // These come from the request's credentials, so the caller fills them in.
         key: MachineKey::NONE,
         has_join_token: false,
-        enforced: if present.level < 2 { BTreeMap::new() } else { machine.enforced.into_iter().collect() },
-        devices: devices(machine.devices, present),
-        linked: linked(machine.linked_devices, present),
+        enforced: machine.enforced.into_iter().collect(),
+        devices: machine.devices.into_iter().collect(),
+        linked: machine.linked_devices.into_iter().map(|group| (group.device_type, group.devices)).collect(),
         began_ms,
-        driver: if present.level < 6 { String::new() } else { machine.driver },
+        driver: machine.driver,
     })
 }
 
@@ -263,15 +260,7 @@ fn class(links: v1::MachineLinks, gpus: usize, fields: &mut FieldErrors) -> Clas
     }
 }
 
-fn devices(reported: HashMap<String, u64>, present: ArrivalContext) -> Devices {
-    reported.into_iter().filter(|_| present.level >= 2).collect()
-}
-
-fn linked(reported: Vec<v1::DeviceGroup>, present: ArrivalContext) -> DeviceLinks {
-    reported.into_iter().filter(|_| present.level >= 2).map(|group| (group.device_type, group.devices)).collect()
-}
-
-fn running(part: &v1::RunningPart, present: ArrivalContext, fields: &mut FieldErrors) -> RunningPart {
+fn running(part: &v1::RunningPart, fields: &mut FieldErrors) -> RunningPart {
     let gpus = part.gpu_uuids.iter().filter_map(|text| {
         let uuid = enum_names::parse_gpu_uuid(text);
         if uuid.is_none() {
@@ -284,7 +273,7 @@ fn running(part: &v1::RunningPart, present: ArrivalContext, fields: &mut FieldEr
         job: JobId(part.job_id),
         gpus: gpus.collect(),
         started: part.started,
-        devices: devices(part.devices.clone(), present),
+        devices: part.devices.clone().into_iter().collect(),
     }
 }
 
@@ -310,8 +299,8 @@ fn rank_exit(exit: &v1::RankExit, present: ArrivalContext, fields: &mut FieldErr
     RankExit { rank: exit.rank, exit: Exit { code: how.code, signal }, cause, ended_ms }
 }
 
-fn consumed(reported: Option<v1::Consumption>, present: ArrivalContext) -> Consumption {
-    let reported = reported.filter(|_| present.level >= 2).unwrap_or_default();
+fn consumed(reported: Option<v1::Consumption>) -> Consumption {
+    let reported = reported.unwrap_or_default();
     let gpus =
         GpuUse { looks: reported.gpu_looks, busy_sum: reported.gpu_busy_sum, peak_mib: reported.peak_gpu_mem_mib };
     Consumption {
@@ -321,11 +310,11 @@ fn consumed(reported: Option<v1::Consumption>, present: ArrivalContext) -> Consu
         stalled: false,
         gpus,
         oom_killed: reported.oom_killed_rank,
-        gpu_overrun_mib: if present.level < 3 { 0 } else { reported.gpu_overrun_mib },
-        run_ms: if present.level < 3 { 0 } else { reported.run_ms },
-        evidence: evidence(&reported).filter(|_| present.level >= 4),
-        left_files: reported.left_files && present.level >= 5,
-        system_cpu_ms: if present.level < 6 { 0 } else { reported.system_cpu_ms },
+        gpu_overrun_mib: reported.gpu_overrun_mib,
+        run_ms: reported.run_ms,
+        evidence: evidence(&reported),
+        left_files: reported.left_files,
+        system_cpu_ms: reported.system_cpu_ms,
     }
 }
 
@@ -341,8 +330,8 @@ fn evidence(consumption: &v1::Consumption) -> Option<Evidence> {
     Some(Evidence { finding, rank: consumption.finding_rank })
 }
 
-/// The newest of the extensions that an agent reports, as far as the feature level can store them.
-pub fn extension_reports(state: &State, stored: &[v1::LeaseExtension]) -> Vec<statemachine::record::ExtensionReport> {
+/// The newest of the extensions that an agent reports.
+pub fn extension_reports(stored: &[v1::LeaseExtension]) -> Vec<statemachine::record::ExtensionReport> {
     use statemachine::record::{ExtensionReport, LeaseExtension};
     const MAX_GENERATIONS: usize = 64;
     let reports = stored.iter().rev().take(MAX_GENERATIONS).map(|it| ExtensionReport {
@@ -350,7 +339,7 @@ pub fn extension_reports(state: &State, stored: &[v1::LeaseExtension]) -> Vec<st
         extension: LeaseExtension { ttl_ms: it.ttl_ms.min(proto::lease::UNLIMITED_MS), next_node: it.next_node_id },
         node: NodeId(it.node_id),
     });
-    if state.meta.level >= 4 { reports.collect() } else { Vec::new() }
+    reports.collect()
 }
 
 /// `None` if it is malformed: one damaged record must not keep the node from reporting the others.
@@ -366,12 +355,12 @@ pub fn past_part(part: v1::PastPart, present: ArrivalContext) -> Option<PastPart
         gpus: lease.gpu_uuids.iter().map(|uuid| enum_names::parse_gpu_uuid(uuid)).collect::<Option<_>>()?,
         cores_by_numa: lease.cores_by_numa.iter().map(|cores| (*cores).try_into().ok()).collect::<Option<_>>()?,
         mem_mib: lease.mem_mib,
-        devices: devices(lease.devices, present),
+        devices: lease.devices.into_iter().collect(),
         ttl_ms: lease.ttl_ms,
         is_running: part.is_running,
         began_ms: present.late_ms(progress.started_ago_ms, START_REPORT_TOLERANCE_MS),
         exits: progress.exits.iter().map(|exit| rank_exit(exit, present, &mut fields)).collect(),
-        consumed: consumed(progress.consumed, present),
+        consumed: consumed(progress.consumed),
         checkpoint: statemachine::apply::check_checkpoint_path(&part.checkpoint)
             .is_ok()
             .then_some((part.checkpoint, part.checkpoint_step)),
@@ -397,8 +386,8 @@ fn report_item(item: v1::ReportItem, present: ArrivalContext, fields: &mut Field
         _ => 0,
     };
     let consumed = match &what {
-        What::Exited(exited) if exited.released => consumed(exited.consumed, present),
-        What::Released(released) => consumed(released.consumed, present),
+        What::Exited(exited) if exited.released => consumed(exited.consumed),
+        What::Released(released) => consumed(released.consumed),
         _ => Consumption::default(),
     };
     let what = match what {
@@ -411,7 +400,7 @@ fn report_item(item: v1::ReportItem, present: ArrivalContext, fields: &mut Field
             released: exited.released,
         },
         What::Released(_) => PartReport::Released,
-        What::LaunchFailed(failed) => launch_failed(failed, present),
+        What::LaunchFailed(failed) => launch_failed(failed),
         What::Fetching(_) => PartReport::Fetching,
         What::Server(server) => server_report(server, fields),
     };
@@ -434,15 +423,15 @@ fn server_report(report: v1::ServerReport, fields: &mut FieldErrors) -> PartRepo
     PartReport::Server(statemachine::command::ServerReport { port, serial: report.serial, readiness, ip: report.ip })
 }
 
-fn launch_failed(failed: v1::LaunchFailed, present: ArrivalContext) -> PartReport {
+fn launch_failed(failed: v1::LaunchFailed) -> PartReport {
     let why = failed.why.chars().take(512).collect();
-    match failed.lacks.filter(|_| present.level >= 2) {
+    match failed.lacks {
         Some(what) => PartReport::Lacks { what: what.chars().take(MAX_MISSING_NAME_CHARS).collect(), why },
-        None if failed.unreached && present.level >= 2 => PartReport::Unreached { why },
+        None if failed.unreached => PartReport::Unreached { why },
         None => PartReport::LaunchFailed {
             fault: if failed.node_fault { LaunchFault::Node } else { LaunchFault::Job },
             why,
-            in_vain: failed.in_vain && present.level >= 2,
+            in_vain: failed.in_vain,
         },
     }
 }
@@ -453,18 +442,15 @@ mod tests {
 
     #[test]
     fn a_late_report_keeps_the_time_of_its_event() {
-        let ended_ms = |level, ended_ago_ms| {
+        let ended_ms = |ended_ago_ms| {
             let exit = v1::RankExit { cause: "OWN".into(), ended_ago_ms, ..Default::default() };
-            rank_exit(&exit, ArrivalContext { level, real_ms: 100_000 }, &mut FieldErrors::default()).ended_ms
+            rank_exit(&exit, ArrivalContext { real_ms: 100_000 }, &mut FieldErrors::default()).ended_ms
         };
-        assert_eq!((ended_ms(2, 60_000), ended_ms(2, 900_000)), (40_000, 1));
-        assert_eq!((ended_ms(2, 300), ended_ms(2, 0), ended_ms(1, 60_000)), (0, 0, 0));
+        assert_eq!([60_000, 900_000, 300, 0].map(ended_ms), [40_000, 1, 0, 0]);
         let began_ms = |started_ago_ms| {
             let started = v1::report_item::What::Started(v1::Started { port: 1, started_ago_ms });
             let item = v1::ReportItem { token: 7, what: Some(started) };
-            report_item(item, ArrivalContext { level: 2, real_ms: 100_000 }, &mut FieldErrors::default())
-                .unwrap()
-                .began_ms
+            report_item(item, ArrivalContext { real_ms: 100_000 }, &mut FieldErrors::default()).unwrap().began_ms
         };
         assert_eq!([60_000, 10, 1, 0].map(began_ms), [40_000, 99_990, 0, 0]);
     }
@@ -477,7 +463,7 @@ mod tests {
             ..Default::default()
         });
         let finished = [v1::FinishedPart { token: 3, started_ago_ms: 9_000, ..Default::default() }];
-        let at = |level| began_ms(&running, &finished, ArrivalContext { level, real_ms: 100_000 });
-        assert_eq!((at(2), at(1)), ([(Token(1), 99_500), (Token(3), 91_000)].into(), BTreeMap::new()));
+        let began = began_ms(&running, &finished, ArrivalContext { real_ms: 100_000 });
+        assert_eq!(began, [(Token(1), 99_500), (Token(3), 91_000)].into());
     }
 }

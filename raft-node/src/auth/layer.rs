@@ -94,9 +94,7 @@ impl AuthLayer {
         let (path, headers, peer) = (request.uri().path(), request.headers(), request.extensions().get::<PeerInfo>());
         self.check_port(headers)?;
         let rpc = Rpc::at(path);
-        // Jobs that an older agent started while the cluster was open record their checkpoints without TLS.
-        let is_of_job = rpc.is_some_and(|rpc| rpc.rule().caller == Caller::Attempt);
-        if self.is_secure && !is_of_job && peer.is_none_or(|peer| peer.via == Via::Exposed) {
+        if self.is_secure && peer.is_none_or(|peer| peer.via == Via::Exposed) {
             return Err(error::tls_needed());
         }
         if self.is_secure && self.replica.is_some() && authenticate::machine(peer) != Some(Role::Replica) {

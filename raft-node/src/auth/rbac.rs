@@ -114,9 +114,6 @@ pub(crate) async fn name_missing_founder(replica: Replica) {
         return;
     }
     if replica.with_state(|state| state.people.is_empty()) {
-        if replica.level() < 2 {
-            replica.begin_at_newest_level().await;
-        }
         replica.name_founder().await;
     }
 }

@@ -222,7 +222,7 @@ impl World {
                 let (state, node) = (&self.replicas[at].state, NodeId(reply.node_id));
                 let parts = parts.iter().filter_map(|part| requests::past_part(part.clone(), self.present(at)));
                 let parts = parts.filter(|part| state.wants_history() && state.is_interested_in(part)).collect();
-                let lease_extensions = requests::extension_reports(state, extensions);
+                let lease_extensions = requests::extension_reports(extensions);
                 Command::History(History { node, epoch: reply.epoch, parts, is_last: true, lease_extensions })
             }
             Rpc::Report(request) => match requests::report(request.clone(), self.present(at)) {
@@ -261,7 +261,7 @@ impl World {
         let replica = &self.replicas[at];
         let clock_ms = replica.leadership.as_deref().map_or(0, |leads| leads.cluster_ms(&replica.clock, self.now));
         let real_ms = replica.state.meta.real_at(clock_ms, replica.clock.wall_ms(self.now));
-        ArrivalContext { level: replica.state.meta.level, real_ms }
+        ArrivalContext { real_ms }
     }
 
     fn bodies(&self, at: usize, jobs: &[u64]) -> Vec<v1::JobBody> {
@@ -597,7 +597,7 @@ impl World {
             conn.offered.follow(&replica.state, node, affected, &mut gangs, |token| {
                 lease_tracker.withholds(&replica.state, token, node)
             });
-            if let Some(what) = conn.offered.take(true) {
+            if let Some(what) = conn.offered.take() {
                 news.push((*id, conn.mirror.whole(what).expect("no change is left out")));
             }
         }

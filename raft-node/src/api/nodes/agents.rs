@@ -15,12 +15,13 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
+use vocabulary::release::is_unserved;
 
 use super::elections::ElectionStream;
 use super::{health, reconcile};
 use crate::api::jobs::attachments;
 use crate::api::requests::{self, ArrivalContext};
-use crate::api::{Api, MAX_REPLY_BYTES, errors, spec};
+use crate::api::{Api, MAX_REPLY_BYTES, errors, old_releases, spec};
 use crate::auth::grants;
 use crate::auth::node_certificates::CallingMachine;
 use crate::leader::agents::duplicate_agents;
@@ -34,10 +35,15 @@ const MAX_INLINE_BODIES: (usize, usize) = (8, 8 << 10);
 #[tonic::async_trait]
 impl v1::agents_server::Agents for Api {
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<v1::RegisterReply>, Status> {
-        let (machine, request) = (CallingMachine::from_request(&request), request.into_inner());
-        let (instance, has_other_name) = (request.instance.clone(), request.has_other_name);
-        let v1::RegisterRequest { has_history, looked_up, .. } = request;
+        let machine = CallingMachine::from_request(&request);
+        let request = request.into_inner();
+        let instance = request.instance.clone();
+        let has_other_name = request.has_other_name;
+        let looked_up = request.looked_up;
         let context = self.context()?;
+        if request.machine.as_ref().is_some_and(|facts| is_unserved(&facts.version)) {
+            return Err(old_releases::agent_refusal());
+        }
         let register = requests::register(request, self.present_time(&context))?;
         let state = self.replica.state();
         let has_join_token = machine.has_join_token && state.key_of(&register.name) != MachineKey::NONE;
@@ -49,11 +55,10 @@ impl v1::agents_server::Agents for Api {
             return Ok(Response::new(overtaken));
         }
         let unlisted = reconcile::unlisted(&state, &register);
-        if has_history && !looked_up && !unlisted.is_empty() {
+        if !looked_up && !unlisted.is_empty() {
             let reply = requests::register_reply(&state, NodeId(0), register.after_epoch);
             return Ok(Response::new(v1::RegisterReply { unlisted, ..reply }));
         }
-        let implied_history = (!has_history && state.wants_history()).then(|| reconcile::running_parts(&register));
         duplicate_agents::admit(&context, &state, &register, &instance, self.replica.tls()).await?;
         let renamed = duplicate_agents::retire_renamed_node(&state, &register, &instance, self.replica.tls()).await;
         drop(state);
@@ -69,9 +74,6 @@ impl v1::agents_server::Agents for Api {
         match outcome {
             Outcome::Done(Reply::Registered { node, epoch }) => {
                 context.rivals.clear(&name);
-                if let Some(parts) = implied_history {
-                    self.commit_history(History { node, epoch, parts, is_last: true, ..History::default() }).await?;
-                }
                 Ok(Response::new(requests::register_reply(&state, node, epoch)))
             }
             Outcome::Rejected(no) if no.code == Code::EpochStale => {
@@ -141,7 +143,7 @@ impl v1::agents_server::Agents for Api {
         let v1::ReportHistoryRequest { node_id, epoch, parts, is_last, lease_extensions } = request.into_inner();
         let node = NodeId(node_id);
         self.replica.with_state(|state| machine.check(state, node))?;
-        let lease_extensions = self.replica.with_state(|state| requests::extension_reports(state, &lease_extensions));
+        let lease_extensions = requests::extension_reports(&lease_extensions);
         // On any page but the last, an extension confirms that the agent has stored it.
         if let Some(stored) = lease_extensions.first().filter(|_| !is_last)
             && self
@@ -243,7 +245,7 @@ impl v1::agents_server::Agents for Api {
         let mut pin = self.replica.with_state(|state| image_pin(state, node, token))?;
         if let Some(v1::ImagePin { digest, id }) = proposed
             && pin.is_none()
-            && self.replica.level() >= 7
+            && self.replica.with_state(State::is_at_latest_level)
         {
             let command = Command::PinImage { token, pin: Box::new(ImagePin { digest, id }) };
             self.commit(None, format!("node {node_id}"), command).await?;
@@ -260,7 +262,7 @@ impl v1::agents_server::Agents for Api {
         let at = (NodeId(node_id), Token(token));
         let body = self.replica.with_state(|state| {
             machine.check(state, at.0)?;
-            let job = state.leases.get(&at.1).map(|lease| lease.value.task.job).filter(|_| state.meta.level >= 2);
+            let job = state.leases.get(&at.1).map(|lease| lease.value.task.job);
             Ok::<_, Status>(job.and_then(|job| body_of(state, job)))
         })?;
         let reply = match body {
@@ -331,7 +333,7 @@ fn inline_bodies(state: &State, machine: &CallingMachine, changes: &v1::DesiredC
 
 impl Api {
     fn present_time(&self, context: &LeaderContext) -> ArrivalContext {
-        ArrivalContext { level: self.replica.level(), real_ms: self.replica.real_ms(&context.leadership) }
+        ArrivalContext { real_ms: self.replica.real_ms(&context.leadership) }
     }
 }
 
@@ -352,13 +354,13 @@ async fn read_stream(
         };
         let Some(Ok(message)) = message else { break };
         let from = NodeId(message.node_id);
-        let (is_removed, correction) = context.replica.with_state(|state| {
-            (state.removed_machines.contains(&machine.key), machine.corrected(state, from, message.epoch))
-        });
-        if is_removed {
+        if context.replica.with_state(|state| state.removed_machines.contains(&machine.key)) {
             // The stream ends, and the agent's next call is refused.
             break;
         }
+        let correction = context.replica.with_state(|state| {
+            machine.corrected(state, from, message.epoch).or_else(|| old_releases::heartbeat_refusal(state, from))
+        });
         if let Some(correction) = correction {
             let what = Some(v1::leader_message::What::Reregister(correction));
             let _ = out.send(Ok(v1::LeaderMessage { what })).await;
@@ -368,7 +370,6 @@ async fn read_stream(
         // current.
         if !context.links.is_current(from, &link) {
             node = Some(from);
-            link.allow_changes(message.takes_changes);
             context.links.connect(from, link.clone());
             context.offer(&BTreeSet::from([from]));
             if context.replica.with_state(|state| crate::leader::checkpoints::concerns(state, from)) {

@@ -3,7 +3,7 @@
 use proto::{error, reason, v1};
 use tonic::{Request, Status};
 
-use crate::api::Api;
+use crate::api::{Api, old_releases};
 use crate::auth::node_certificates::CallingMachine;
 use crate::leader::checkpoints::scope::Scope;
 use crate::leader::checkpoints::{placement, sync};
@@ -21,6 +21,11 @@ impl Api {
         let node = *state.index.node_by_name.get(&request.node).ok_or_else(unknown)?;
         machine.check(&state, node)?;
         state.nodes.get(&node).filter(|it| it.value.machine_id == request.machine_id[..]).ok_or_else(unknown)?;
+        // An agent that is too old for this field would delete the copies that the reply omits. The node's version does
+        // not tell, since an upgraded agent reports its copies before it registers.
+        if request.last_removal.is_none() {
+            return Err(old_releases::agent_refusal());
+        }
         // Such a report is not recorded, so it gets no answer even if a later state would allow one.
         let scope = Scope::of(&request);
         if scope.is_too_narrow(&state, node, &request) {

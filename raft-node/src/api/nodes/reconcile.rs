@@ -1,7 +1,7 @@
 //! Collects from the agents of a restored cluster what ran since the backup.
 
 use statemachine::command::{Command, RegisterNode};
-use statemachine::record::{History, PastPart};
+use statemachine::record::History;
 use statemachine::{State, Token};
 use tonic::Status;
 
@@ -17,12 +17,6 @@ pub(super) fn unlisted(state: &State, register: &RegisterNode) -> Vec<u64> {
     };
     let tokens = alloc.into_iter().flat_map(|alloc| &alloc.leases);
     tokens.filter(|token| state.is_before_restore(**token) && !is_listed(token)).map(|token| token.0).collect()
-}
-
-/// The running parts in a registration, which are all the history that an older agent reports.
-pub(super) fn running_parts(register: &RegisterNode) -> Vec<PastPart> {
-    let parts = register.running.iter();
-    parts.map(|it| PastPart { token: it.token, job: it.job, is_running: it.started, ..PastPart::default() }).collect()
 }
 
 impl Api {

@@ -72,11 +72,11 @@ impl DesiredDelta {
         self.head.is_some() && (self.sent.is_none() || !self.unsent.is_empty())
     }
 
-    /// The message that brings the agent up to date. Agents of the first release take only whole sets.
-    pub fn take(&mut self, as_changes: bool) -> Option<What> {
+    /// The message that brings the agent up to date.
+    pub fn take(&mut self) -> Option<What> {
         let head = self.head.as_ref().filter(|_| self.has_news())?;
         let unsent = std::mem::take(&mut self.unsent);
-        Some(match self.sent.replace(head.index).filter(|_| as_changes) {
+        Some(match self.sent.replace(head.index) {
             Some(since) => What::Changes(v1::DesiredChanges {
                 since,
                 index: head.index,
@@ -114,27 +114,26 @@ mod tests {
     fn a_change_to_one_lease_is_sent_as_a_delta() {
         let (mut offered, mut limits) = (DesiredDelta::default(), (0..500).map(|token| (token, 0)).collect());
         offered.replace(set(1, 1, &limits));
-        assert!(matches!(offered.take(true), Some(What::Desired(set)) if set.leases.len() == 500));
+        assert!(matches!(offered.take(), Some(What::Desired(set)) if set.leases.len() == 500));
         offered.replace(set(1, 2, &limits));
-        assert_eq!(offered.take(true), None);
+        assert_eq!(offered.take(), None);
         limits.remove(&7);
         offered.replace(set(1, 3, &limits));
         let changes = v1::DesiredChanges { since: 1, index: 3, gone: vec![7], ..Default::default() };
-        assert_eq!(offered.take(true), Some(What::Changes(changes)));
+        assert_eq!(offered.take(), Some(What::Changes(changes)));
     }
 
     proptest! {
         #[test]
         fn an_agent_gets_the_newest_desired_set_however_rarely_it_reads(
             steps in prop::collection::vec((1..3u64, prop::collection::btree_map(0..6u64, 0..2u64, 0..6), any::<bool>()), 1..20),
-            as_changes: bool,
         ) {
             let (mut offered, mut mirror, mut has) = (DesiredDelta::default(), Mirror::default(), None);
             for (index, (epoch, limits, reads)) in (1..).zip(steps) {
                 let set = set(epoch, index, &limits);
                 offered.replace(set.clone());
                 if reads {
-                    if let Some(what) = offered.take(as_changes) {
+                    if let Some(what) = offered.take() {
                         let Some(What::Desired(whole)) = mirror.whole(what) else { panic!("a gap") };
                         has = Some((whole.epoch, whole.leases));
                     }

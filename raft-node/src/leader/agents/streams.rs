@@ -2,7 +2,6 @@
 //! pending, which takes in all later changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -32,17 +31,12 @@ pub struct AgentStream {
 #[derive(Default)]
 struct Shared {
     offered: Mutex<DesiredDelta>,
-    takes_changes: AtomicBool,
     has_news: Notify,
 }
 
 impl Shared {
     fn offered(&self) -> MutexGuard<'_, DesiredDelta> {
         self.offered.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn take(&self) -> Option<v1::leader_message::What> {
-        self.offered().take(self.takes_changes.load(Ordering::Relaxed))
     }
 }
 
@@ -66,7 +60,7 @@ impl AgentStreamReceiver {
                 () = self.desired.has_news.notified() => {}
                 ack = self.acks.recv() => self.held = Some(ack?),
             }
-            if let Some(next) = self.desired.take().or_else(|| self.held.take()) {
+            if let Some(next) = self.desired.offered().take().or_else(|| self.held.take()) {
                 return Some(next);
             }
         }
@@ -94,10 +88,6 @@ impl AgentStream {
         } else if room > MAX_PENDING_ACKS / 2 {
             self.send(NOTIFICATION);
         }
-    }
-
-    pub fn allow_changes(&self, allowed: bool) {
-        self.desired.takes_changes.store(allowed, Ordering::Relaxed);
     }
 
     fn offer(&self, change: impl FnOnce(&mut DesiredDelta)) {

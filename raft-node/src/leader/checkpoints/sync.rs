@@ -9,11 +9,7 @@
 //!
 //! For the jobs in its [`Scope`], a report lists all of the node's copies, and the reply all of its assignments. A full
 //! report follows a failed sync and a reconnect, and so makes up for whatever was lost, also under a new leader.
-//!
-//! The reply accounts for every reported copy, as assigned, obsolete or surplus, because agents up to 0.4.0 delete a
-//! copy that it omits.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::{self, SnapshotPhase};
@@ -53,7 +49,7 @@ fn content_of(copy: &v1::Shard) -> ShardContent {
 /// nothing to the log.
 pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest) -> Vec<Command> {
     let scope = Scope::of(request);
-    if state.meta.level < 4 || scope.is_too_narrow(state, node, request) {
+    if scope.is_too_narrow(state, node, request) {
         return Vec::new();
     }
     let mut reports = job_reports(state, node, &scope, request);
@@ -67,7 +63,7 @@ pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsReques
 
 /// Divides the node's report by job.
 fn job_reports(state: &State, node: NodeId, scope: &Scope, request: &v1::SyncCheckpointsRequest) -> Vec<JobReport> {
-    let shards = reported_shards(state, request);
+    let shards = reported_shards(request);
     let jobs = jobs_by_version(state, node, scope, &shards);
     let jobs_of = |version: VersionId| jobs.get(&version).into_iter().flatten();
 
@@ -94,21 +90,19 @@ fn job_reports(state: &State, node: NodeId, scope: &Scope, request: &v1::SyncChe
             reports.entry(*job).or_default().suspects.push((version, index));
         }
     }
-    if state.meta.level >= 5 {
-        for job in &request.expired_jobs {
-            let job = JobId(*job);
-            // Files that were never copied have no version, and so no report yet.
-            if state.checkpoints.get(&job).is_some_and(|set| set.uncopied.contains(&node)) {
-                reports.entry(job).or_insert(JobReport { job, sequence: request.sequence, ..JobReport::default() });
-            }
-            reports.entry(job).and_modify(|report| report.has_expired = true);
+    for job in &request.expired_jobs {
+        let job = JobId(*job);
+        // Files that were never copied have no version, and so no report yet.
+        if state.checkpoints.get(&job).is_some_and(|set| set.uncopied.contains(&node)) {
+            reports.entry(job).or_insert(JobReport { job, sequence: request.sequence, ..JobReport::default() });
         }
+        reports.entry(job).and_modify(|report| report.has_expired = true);
     }
     reports.into_values().collect()
 }
 
 /// The node's copies, and its requests as pending shards. Oldest first, and a copy before the request for it.
-fn reported_shards<'a>(state: &State, request: &'a v1::SyncCheckpointsRequest) -> Vec<(&'a v1::Shard, ShardContent)> {
+fn reported_shards(request: &v1::SyncCheckpointsRequest) -> Vec<(&v1::Shard, ShardContent)> {
     let mut shards = Vec::new();
     for shard in &request.requests {
         // After a restore, an answered request would start its version anew, and displace the copies on other nodes.
@@ -119,16 +113,16 @@ fn reported_shards<'a>(state: &State, request: &'a v1::SyncCheckpointsRequest) -
     for copy in &request.copies {
         shards.push((copy, content_of(copy)));
     }
-    shards.retain(|(shard, _)| is_recordable(state, shard));
+    shards.retain(|(shard, _)| is_recordable(shard));
     shards.sort_by_key(|(shard, content)| (split(shard.id), *content == ShardContent::Pending));
     shards
 }
 
-/// A shard needs a valid checkpoint path. That of a persistent directory may have none, but needs level 5.
-fn is_recordable(state: &State, shard: &v1::Shard) -> bool {
+/// A shard needs a valid checkpoint path. That of a persistent directory may have none.
+fn is_recordable(shard: &v1::Shard) -> bool {
     match trigger_of(shard) {
         None => is_checkpoint_path(&shard.path),
-        Some(_) => state.meta.level >= 5 && (shard.path.is_empty() || is_checkpoint_path(&shard.path)),
+        Some(_) => shard.path.is_empty() || is_checkpoint_path(&shard.path),
     }
 }
 
@@ -191,15 +185,13 @@ pub fn reply(
     if scope.is_too_narrow(state, node, request) {
         return v1::SyncCheckpointsReply::default();
     }
-    let mut assignments = assigned_shards(state, node, &scope, &source);
+    let assignments = assigned_shards(state, node, &scope, &source);
     // A copy that is not assigned is deleted only if it is known to be obsolete. Otherwise it stays as surplus.
     let mut obsolete = Vec::new();
     for copy in &request.copies {
-        let Entry::Vacant(unlisted) = assignments.entry(split(copy.id)) else { continue };
-        if is_obsolete(state, JobId(copy.job_id), split(copy.id), content_of(copy)) {
+        let key = split(copy.id);
+        if !assignments.contains_key(&key) && is_obsolete(state, JobId(copy.job_id), key, content_of(copy)) {
             obsolete.extend(copy.id);
-        } else {
-            unlisted.insert(v1::ShardAssignment { shard: Some(copy.clone()), is_surplus: true, ..Default::default() });
         }
     }
     let directories = classify_directories(state, &request.directories);
@@ -216,7 +208,7 @@ pub fn reply(
         final_directories: directories.of_ended_jobs,
         captured_directories: directories.captured,
         finished_jobs: if scope.is_partial() { Vec::new() } else { finished_jobs(state, node) },
-        allows_holes: state.meta.level >= 6,
+        allows_holes: true,
         removals: request.last_removal.map(|last| removals::after(state, Token(last))).unwrap_or_default(),
         accepts_partial: true,
         // `InputCopies::complete_reply` fills these in.
@@ -372,7 +364,7 @@ fn status(state: &State, request: &v1::Shard) -> (SnapshotPhase, String) {
     let job = JobId(request.job_id);
     let (id, _) = split(request.id);
     let attempt = state.latest_attempt(job, id.token);
-    if state.meta.level < 4 || attempt.as_ref().is_some_and(|(_, nodes)| !state.manages_checkpoints(job, nodes)) {
+    if attempt.as_ref().is_some_and(|(_, nodes)| !state.manages_checkpoints(job, nodes)) {
         return (SnapshotPhase::Unmanaged, String::new());
     }
     let empty = CheckpointSet::default();

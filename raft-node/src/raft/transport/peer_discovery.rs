@@ -70,10 +70,6 @@ pub async fn probe(pool: &Pool, id: u64, addr: &str) -> ProbeResult {
         };
         match status.code() {
             Code::FailedPrecondition | Code::InvalidArgument => return ProbeResult::Nothing,
-            Code::Unimplemented => {
-                let there = pool.is_at(id, addr).await.unwrap_or_default();
-                return if there { ProbeResult::Replica(0) } else { ProbeResult::Nothing };
-            }
             _ if is_refused(&status) || Instant::now() >= deadline => return ProbeResult::Nothing,
             _ => tokio::time::sleep(PROBE_RETRY_DELAY).await,
         }
@@ -266,15 +262,9 @@ impl PeerDiscovery {
     }
 
     async fn introduce(&self, to: u64) -> Result<IntroductionReply, Status> {
-        match self.pool.introduce(to).await {
-            Ok(reply) => {
-                self.clocks.record(to, reply.wall_unix_ms);
-                Ok(reply)
-            }
-            // The peer's version predates introductions.
-            Err(status) if status.code() == Code::Unimplemented => Ok(IntroductionReply::default()),
-            Err(status) => Err(status),
-        }
+        let reply = self.pool.introduce(to).await?;
+        self.clocks.record(to, reply.wall_unix_ms);
+        Ok(reply)
     }
 
     /// Periodically introduces this replica to the current members. Returns the reason for stopping.

@@ -16,8 +16,8 @@ use proto::client::JOIN_TOKEN;
 use proto::v1::peer_client::PeerClient;
 use proto::v1::{
     FetchHistoryRequest, FetchSnapshotRequest, HistoryRow, IdentifyReplicaReply, IdentifyReplicaRequest, Introduction,
-    IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelRequest, ListUploadsRequest,
-    MembershipRequest, ReadIndexRequest, SnapshotPart, TryLargeRequest, UploadArchive, UploadChunk,
+    IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelRequest, ListUploadsRequest, MembershipRequest,
+    ReadIndexRequest, SnapshotPart, TryLargeRequest, UploadArchive, UploadChunk,
 };
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -40,7 +40,7 @@ use crate::sockets;
 /// replica.
 pub const CLUSTER: &str = "ares-cluster";
 pub const REPLICA: &str = "ares-replica";
-/// Metadata about the caller: its replica ID, process number (see `address_book`) and address. Older versions omit it.
+/// Metadata about the caller: its replica ID, process number (see `address_book`) and address.
 pub const FROM: &str = "ares-from";
 pub const PROCESS: &str = "ares-process";
 pub const AT: &str = "ares-at";
@@ -263,14 +263,11 @@ impl Pool {
         }
     }
 
-    /// Fetches a peer's newest membership; `None` if its version lacks this RPC.
-    pub async fn membership(&self, of: u64, peer: &Peer) -> Result<Option<StoredMembership>, Status> {
+    /// Fetches a peer's newest membership.
+    pub async fn membership(&self, of: u64, peer: &Peer) -> Result<StoredMembership, Status> {
         let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
-        match with_timeout(self.request_timeout(), client.membership(MembershipRequest {})).await {
-            Ok(reply) => wire::open(reply.into_inner()).map(Some).map_err(|err| Status::data_loss(err.to_string())),
-            Err(status) if status.code() == Code::Unimplemented => Ok(None),
-            Err(status) => Err(status),
-        }
+        let reply = with_timeout(self.request_timeout(), client.membership(MembershipRequest {})).await?;
+        wire::open(reply.into_inner()).map_err(|err| Status::data_loss(err.to_string()))
     }
 
     /// Queries a replica's key stage, or orders it to rotate its keys.
@@ -286,14 +283,6 @@ impl Pool {
         Ok(with_timeout(self.election_timeout.extend(IDENTIFY_TIMEOUT), client.identify(IdentifyReplicaRequest {}))
             .await?
             .into_inner())
-    }
-
-    /// Whether replica `id` is at an address, for programs without [`Pool::identify`]. They refuse calls that are meant
-    /// for another replica.
-    pub async fn is_at(&self, id: u64, addr: &str) -> Result<bool, Status> {
-        let mut client = self.client_at(id, addr, TrafficClass::Control)?;
-        let response = with_timeout(self.request_timeout(), client.read_index(ReadIndexRequest {})).await;
-        Ok(response.err().is_none_or(|status| status.code() != Code::FailedPrecondition))
     }
 
     /// Whether a message larger than any packet reaches a replica.

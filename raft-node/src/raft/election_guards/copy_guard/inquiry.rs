@@ -70,8 +70,8 @@ impl Inquiry {
         let Ok(answer) = link.pre_vote(request, RPCOption::new(RESPONSE_TIMEOUT)).await else { return false };
         // Fetch the membership second, so that it is at least as new as the last entry.
         let Ok(membership) = self.pool.membership(id, &at).await else { return false };
-        if let Some(newer) = membership.filter(|membership| membership.log_id() > self.reported_membership.log_id()) {
-            self.reported_membership = Arc::new(newer);
+        if membership.log_id() > self.reported_membership.log_id() {
+            self.reported_membership = Arc::new(membership);
         }
         self.answers.insert(id, PeerResponse { at, last: answer.last_log_id, vote: answer.vote });
         true
