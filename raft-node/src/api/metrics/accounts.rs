@@ -22,14 +22,12 @@ fn seconds(ms: u64) -> f64 {
 
 /// `held_until_ms`: the real time up to which open leases count.
 pub(super) fn write_metrics(page: &mut Page, state: &State, held_until_ms: u64) {
-    if state.meta.level >= 2 {
-        let mut totals = state.totals_at(held_until_ms);
-        add_unused(&mut totals, state);
-        jobs(page, &totals);
-        gpu_times(page, &totals);
-        service_levels(page, state);
-        budgets(page, state);
-    }
+    let mut totals = state.totals_at(held_until_ms);
+    add_unused(&mut totals, state);
+    jobs(page, &totals);
+    gpu_times(page, &totals);
+    service_levels(page, state);
+    budgets(page, state);
 }
 
 /// Adds zero totals for unused top-level tenants, up to the series limit. If a counter first appeared above 0, its rate
