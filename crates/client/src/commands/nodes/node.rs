@@ -609,6 +609,7 @@ mod tests {
             slot,
             health: health.into(),
             reason: "XID 79".into(),
+            cause: v1::GpuCause::Xid.into(),
             ..Default::default()
         };
         let node = |state: &str, gpus: Vec<v1::Gpu>| v1::Node { state: state.into(), gpus, ..Default::default() };
@@ -622,15 +623,21 @@ mod tests {
         assert!(all.contains("2 of its 2 GPUs stay out of service, and no job that needs a GPU starts there"), "{all}");
         assert!(all.contains("GPUs 0, 1 QUARANTINED: XID 79."), "{all}");
         assert!(all.ends_with("once the GPUs are repaired."), "{all}");
-        let remark = |health: &str, reason: &str| {
-            let gpus = vec![v1::Gpu { health: health.into(), reason: reason.into(), ..Default::default() }];
+        let remark = |health: &str, cause: v1::GpuCause| {
+            let gpus = vec![v1::Gpu {
+                health: health.into(),
+                reason: "XID 63".into(),
+                cause: cause.into(),
+                ..Default::default()
+            }];
             remedy(&v1::Node { name: "n7".into(), gpus, ..Default::default() }).unwrap_or_default()
         };
         for health in ["QUARANTINED", "DRAIN_WHEN_IDLE"] {
-            assert!(remark(health, "XID 63: a row").contains("ares node resume n7 --gpus"), "{health}");
+            assert!(remark(health, v1::GpuCause::Xid).contains("ares node resume n7 --gpus"), "{health}");
         }
-        assert!(remark("GONE", "GPU lost").starts_with("reboot to recover a lost GPU"));
-        assert_eq!(remark("DRAIN_WHEN_IDLE", "DISK_FULL: the disk is full"), "", "the node comes back by itself");
+        assert!(remark("GONE", v1::GpuCause::Agent).starts_with("reboot to recover a lost GPU"));
+        assert_eq!(remark("DRAIN_WHEN_IDLE", v1::GpuCause::Agent), "", "the node comes back by itself");
+        assert_eq!(remark("QUARANTINED", v1::GpuCause::Operator), "", "its reason says how it returns");
         assert!(still_out(&node("SILENT", Vec::new())).is_some_and(|text| text.contains("agent is not responding")));
     }
 }
