@@ -3,6 +3,8 @@
 //! logs so that their digests depend on the level checks.
 
 #[allow(dead_code, reason = "record.py builds it into a release's source")]
+mod rare_paths;
+#[allow(dead_code, reason = "record.py builds it into a release's source")]
 mod search;
 mod step;
 #[allow(dead_code, reason = "record.py builds it into a release's source")]

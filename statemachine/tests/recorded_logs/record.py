@@ -56,6 +56,11 @@ fn main() {
     thread.spawn(move || statemachine::recorder::search::print_logs(&trace)).unwrap().join().unwrap();
 }
 """
+RARE_PATHS_PROGRAM = f"""
+#[path = "../tests/world/mod.rs"] mod world;
+#[path = "{HERE}/rare_paths.rs"] mod rare_paths;
+fn main() {{ rare_paths::play_all() }}
+"""
 SETTINGS = """
 [profile.dev]
 incremental = false
@@ -65,6 +70,7 @@ debug-assertions = false
 """
 SIMULATOR = ["run", "--package", "jepsen-style-tests", "--example", "faults", "--", "sim"]
 RUNS = [
+    ["run", "--package", "statemachine", "--example", "rare_paths"],
     ["test", "--package", "statemachine", "--test", "state", "--", "stories", "random_log", "keyspace"],
     ["test", "--package", "jepsen-style-tests", "--test", "runs", "--", "checkpoints"],
     *([*SIMULATOR, "--tier=federation", f"--seed={seed}", "--seeds=1"] for seed in range(1, 9)),
@@ -104,6 +110,7 @@ def add_recorder(crate: Path) -> None:
     append_to(apply, WRAPPERS)
     (crate / "examples").mkdir(exist_ok=True)
     (crate / "examples/search.rs").write_text(SEARCH_PROGRAM)
+    (crate / "examples/rare_paths.rs").write_text(RARE_PATHS_PROGRAM)
     subprocess.run(["cargo", "add", "--package", "statemachine", "hex@0.4"], cwd=crate, check=True)
 
 

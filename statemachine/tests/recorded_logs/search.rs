@@ -43,10 +43,15 @@ struct Log {
 /// The steps that follow each state of the trace, by its digest, and the digests that they lead to.
 type Tree = BTreeMap<u128, Vec<(Step, u128)>>;
 
+/// Stands for a state that no step follows.
+const END: u128 = u128::MAX;
+
 #[derive(Default)]
 struct Search {
-    reached: BTreeSet<Branch>,
-    shortest: BTreeMap<Branch, Rc<Log>>,
+    /// The shortest log that takes each branch.
+    reaching: BTreeMap<Branch, Rc<Log>>,
+    /// The shortest log whose digest depends on it.
+    deciding: BTreeMap<Branch, Rc<Log>>,
 }
 
 /// Prints the logs that it finds in a trace, after one line for each branch that was reached.
@@ -59,8 +64,8 @@ pub fn print_logs(trace: &str) {
     for level in 1..=LEVEL {
         search.walk(&tree, Some(level));
     }
-    for branch in &search.reached {
-        let found = if search.shortest.contains_key(branch) { "decides" } else { "reached" };
+    for branch in search.reaching.keys() {
+        let found = if search.deciding.contains_key(branch) { "decides" } else { "reached" };
         println!("{found} {} {}", branch.0, branch.1);
     }
     for log in search.logs_that_no_other_continues() {
@@ -79,9 +84,9 @@ fn parse_trace(trace: &str) -> Tree {
         let after: u128 = after.parse().expect("a number");
         // Tests also edit their state directly. Their log then goes on without that edit.
         let parent = if known.contains(&before) { before } else { latest };
-        if known.insert(after) {
-            tree.entry(parent).or_default().push((Step::parse(step), after));
-        }
+        // A refused command leads to a known state, but another level may accept it.
+        let next = if known.insert(after) { after } else { END };
+        tree.entry(parent).or_default().push((Step::parse(step), next));
         latest = after;
     }
     tree
@@ -112,15 +117,17 @@ impl Search {
         let mut after = state_after(before, &log.step)?;
         let digest = after.digest();
         for branch in TAKEN.take() {
-            self.reached.insert(branch);
-            if self.shortest.get(&branch).is_some_and(|known| known.bytes <= log.bytes) {
+            if is_shorter(log, self.reaching.get(&branch)) && after.check().is_ok() {
+                self.reaching.insert(branch, log.clone());
+            }
+            if !is_shorter(log, self.deciding.get(&branch)) {
                 continue;
             }
             REVERSED.set(Some(branch));
             let other_digest = state_after(before, &log.step).map(|mut state| state.digest());
             REVERSED.set(None);
             if other_digest != Some(digest) && after.check().is_ok() {
-                self.shortest.insert(branch, log.clone());
+                self.deciding.insert(branch, log.clone());
             }
         }
         Some(after)
@@ -128,7 +135,9 @@ impl Search {
 
     fn logs_that_no_other_continues(&self) -> Vec<Rc<Log>> {
         let mut covered = BTreeSet::new();
-        let mut logs: Vec<Rc<Log>> = self.shortest.values().cloned().collect();
+        let mut chosen = self.reaching.clone();
+        chosen.extend(self.deciding.clone());
+        let mut logs: Vec<Rc<Log>> = chosen.into_values().collect();
         logs.sort_by_key(|log| std::cmp::Reverse(log.bytes));
         logs.retain(|log| {
             let is_new = !covered.contains(&Rc::as_ptr(log));
@@ -137,6 +146,10 @@ impl Search {
         });
         logs
     }
+}
+
+fn is_shorter(log: &Log, known: Option<&Rc<Log>>) -> bool {
+    known.is_none_or(|known| log.bytes < known.bytes)
 }
 
 /// The log and each of its beginnings, longest first.
