@@ -100,11 +100,9 @@ pub fn job(script: SlurmScript, context: FileContext, global: &Global) -> Result
         let line = request::with_node_count(&client, &line, &program).await?;
         translation::translate(&client, &line, &program, draft).await
     })?;
-    if has_native_gpus && job.request.nodes > 1 {
-        return Err(Failure::usage(
-            "a share, a range or alternatives of GPUs cannot be combined with a number of nodes",
-        )
-        .advise("use --gpus-per-node, or request one node"));
+    if has_native_gpus && (job.request.nodes > 1 || job.request.gpus_per_node > 0) {
+        let what = "a share, a range or alternatives of GPUs cannot be combined with several nodes or --ntasks-per-gpu";
+        return Err(Failure::usage(what).advise("use --gpus-per-node"));
     }
     // Variables and labels add up, and the last value counts.
     let strongest = parse(&overrides)?.request;

@@ -119,7 +119,8 @@ fn cores(line: &Line, tasks: u32, gpus: u32) -> Result<Option<u32>, SlurmError> 
     let last = line.options.iter().rfind(|option| ["cpus-per-task", "cpus-per-gpu"].contains(&option.name));
     let requested = match last.map(|option| option.name) {
         Some("cpus-per-task") => line.number("cpus-per-task")?.map(|each| each.saturating_mul(tasks).max(1)),
-        Some(_) => line.number("cpus-per-gpu")?.map(|each| each.saturating_mul(gpus.max(1)).max(1)),
+        Some(_) if gpus == 0 => line.number("cpus-per-gpu")?.map(|each| each.max(tasks)),
+        Some(_) => line.number("cpus-per-gpu")?.map(|each| each.saturating_mul(gpus).max(1)),
         None if gpus == 0 && tasks > 1 => Some(tasks),
         // Beside GPUs a job gets their share of the cores.
         None => None,
@@ -214,6 +215,7 @@ mod tests {
             ("--gres=gpu:2 --cpus-per-gpu=6 --mem-per-gpu 20G", "--gpus-per-node 2 --cores 12 --mem 40GiB"),
             ("--gres=gpu:2 --cpus-per-gpu=6 --mem-per-cpu 1G", "--gpus-per-node 2 --cores 12 --mem 12GiB"),
             ("-n 16", "--cores 16"),
+            ("--cpus-per-gpu=2 -n 4", "--cores 4"),
             ("-n 2 --mincpus=6", "--cores 6"),
             ("-n 4 --ntasks-per-gpu=2", "--gpus-per-node 2"),
             ("--mem=0 -c 4", "--cores 4"),
