@@ -1,10 +1,9 @@
 //! Copies are deleted on instruction, and disk use is bounded.
 
 use gpu_agent::agent::checkpoints::surplus::MAX_VERSIONS_PER_JOB;
-use raft_node::leader::checkpoints::sync;
 use statemachine::Command;
 
-use super::model::{Site, node};
+use super::model::Site;
 use super::with_durable;
 
 /// Node 0 was away for so long that its copy was replaced.

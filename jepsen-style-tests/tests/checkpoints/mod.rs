@@ -16,7 +16,7 @@ use jepsen_style_tests::sim::random::Rng;
 use job_runtime::checkpoint_log::Response;
 use raft_node::leader::checkpoints::sync;
 use statemachine::Command;
-use statemachine::command::{LaunchFault, PartReport, RegisterNode, SetPolicy};
+use statemachine::command::{LaunchFault, PartReport, SetPolicy};
 
 use model::{Site, node};
 
