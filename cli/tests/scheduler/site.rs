@@ -44,7 +44,8 @@ fn an_exported_site_file_recreates_the_configuration() {
 
     assert_eq!(site(&new, &["apply"], &exported).ok().out, planned);
     assert_eq!(export(&new), exported);
-    for command in ["policy", "tenant", "priority", "partition", "license", "people"] {
+    assert_eq!(new.json(&["policy", "show"]), old.json(&["policy", "show"]));
+    for command in ["tenant", "priority", "partition", "license", "people"] {
         assert_eq!(new.json(&[command, "list"]), old.json(&[command, "list"]), "{command}");
     }
     assert_eq!(site(&new, &["apply", "--prune"], &exported).ok().out, "");
