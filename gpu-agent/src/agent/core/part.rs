@@ -641,8 +641,9 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_failure_after_a_gpu_fault_is_attributed_to_the_gpu() {
+    fn without_the_lease_a_rank_failure_after_a_gpu_fault_is_attributed_to_the_gpu() {
         let mut part = part(2);
+        part.inspection = Inspection::default();
         let causes = |part: &Part| part.exits(9_070).into_iter().map(|exit| exit.cause).collect::<Vec<_>>();
         part.ranks = vec![exited(0), exited(1)];
         assert_eq!(causes(&part), ["OWN", "OWN"]);

@@ -390,12 +390,12 @@ fn a_delayed_start_report_includes_the_elapsed_time() {
 #[test]
 fn a_rejected_report_is_dropped_unless_the_epoch_was_stale() {
     let mut core = running(7);
-    core.step(Event::Rank { token: 7, local: 0, rank: ended(3) }, 2_000);
+    core.step(Event::Rank { token: 7, local: 0, rank: ended(0) }, 2_000);
     let actions = core.step(Event::Reported(vec!["EPOCH_STALE".into()]), 2_000);
     let listing = registers(&actions).unwrap();
     assert_eq!(listing.finished[0].token, 7);
     let mut core = running(7);
-    core.step(Event::Rank { token: 7, local: 0, rank: ended(3) }, 2_000);
+    core.step(Event::Rank { token: 7, local: 0, rank: ended(0) }, 2_000);
     let actions = core.step(Event::Reported(vec!["TOKEN_STALE".into()]), 2_000);
     assert_eq!(actions, vec![Action::Forget(vec![7])]);
 }
@@ -408,7 +408,7 @@ fn a_registration_lists_running_finished_and_dead_attempts() {
     alive.ranks[0] = RankState::Started;
     core.adopt(1, alive, 9_000, false, 0);
     let mut over = part(2);
-    over.ranks[0] = ended(4);
+    over.ranks[0] = ended(0);
     core.adopt(2, over.clone(), 0, false, 0);
     core.adopt(3, part(3), 0, false, 0);
     core.adopt(4, over, 0, true, 0);

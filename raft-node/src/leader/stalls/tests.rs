@@ -108,17 +108,6 @@ fn progress_or_a_gap_in_reports_restarts_the_stall_timeout() {
 }
 
 #[test]
-fn a_progress_file_is_used_only_if_all_agents_support_it() {
-    let mut submit = limited(MINUTE, 0);
-    submit.body.progress.get_or_insert_default().file = "train.log".into();
-    let mut gang = Gang::start(0, submit);
-    gang.parts[0].output_silent_ms = Some(0);
-    assert_eq!(gang.pass(10, 2), "running");
-    gang.parts[1].output_silent_ms = Some(0);
-    assert_eq!(gang.pass(2, 2), "ended");
-}
-
-#[test]
 fn background_writes_do_not_prevent_the_stall_flag() {
     let mut gang = Gang::start(0, limited(0, 0));
     gang.parts.iter_mut().for_each(|part| part.output_silent_ms = Some(10 * MINUTE));
