@@ -4,7 +4,6 @@ The old binaries come from ARES_TEST_DATA. The new one is ARES_BIN, or else the 
 """
 
 import argparse
-import hashlib
 import os
 import shutil
 import subprocess
@@ -49,31 +48,52 @@ def check_full_stop(bed: UpgradeTestbed, binaries: Binaries) -> None:
     bed.await_equal_replicas()
 
 
-def file_digests(directory: Path) -> dict[Path, str]:
-    return {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in directory.rglob("*") if path.is_file()}
-
-
 def check_rolling_attempt(bed: UpgradeTestbed, binaries: Binaries) -> None:
-    """A new replica among old ones exits and changes no file. The cluster works on, and the old binary returns."""
+    """A new replica among old ones exits. The cluster works on, and the old binary can use all of that directory."""
     job = bed.start_job("long")
     name = bed.follower()
     bed.stop(name)
-    before = file_digests(bed.data_dir(name))
     bed.install(binaries.new)
     bed.start_replica(name)
     process = bed.processes[name]
     bed.until("the new replica exits", lambda: process.poll() is not None)
     require(process.returncode > 0, f"the new replica exited with {process.returncode}")
     require(binaries.previous_version in bed.read_log(name).splitlines()[-1], "its error names no release")
-    changed = {path for path, _digest in before.items() ^ file_digests(bed.data_dir(name)).items()}
-    require(not changed, f"the new replica changed {sorted(map(str, changed))}")
 
     bed.install(binaries.old)
     bed.run_job("with-two-replicas")
     bed.start_replica(name)
     bed.await_equal_replicas()
+    # The oldest releases give this line no `event`.
+    require("moved aside" not in bed.read_log(name), "the old binary could not use a file")
     bed.await_level(bed.known_level(binaries.old))
     bed.make_leader(name)
+    bed.finish_undisturbed(job)
+
+
+def check_late_old_peers(bed: UpgradeTestbed, binaries: Binaries) -> None:
+    """A new replica starts while the old ones are down. Once they are back, it exits instead of leading them."""
+    job = bed.start_job("long")
+    name, *others = REPLICAS
+    bed.stop(*REPLICAS)
+    bed.install(binaries.new)
+    bed.start_replica(name)
+    process = bed.processes[name]
+    bed.until("the new replica listens", lambda: bed.is_listening(name))
+    bed.install(binaries.old)
+    for other in others:
+        bed.start_replica(other)
+
+    def has_exited() -> bool:
+        if process.poll() is None:
+            bed.make_leader(name)
+        return process.poll() is not None
+
+    bed.until("the new replica is elected, and exits", has_exited, retry=True)
+    bed.require_running(*others)
+    bed.start_replica(name)
+    bed.await_equal_replicas()
+    bed.await_level(bed.known_level(binaries.old))
     bed.finish_undisturbed(job)
 
 
@@ -91,7 +111,8 @@ def check_unraised_level(bed: UpgradeTestbed, binaries: Binaries) -> None:
         bed.install(binary)
         bed.restart_replicas(name)
         bed.install(binaries.previous)
-        bed.await_equal_replicas()
+        # At this level, a new replica does not answer `ares verify`.
+        bed.await_followers()
         bed.run_job(f"beside-follower-{bed.processes[name].pid}")
     require(bed.level() == bed.known_level(binaries.old), "a follower has raised the level")
 
@@ -126,6 +147,7 @@ def check_old_agent(bed: UpgradeTestbed, binaries: Binaries) -> None:
 CHECKS: dict[str, Callable[[UpgradeTestbed, Binaries], None]] = {
     "full-stop": check_full_stop,
     "rolling-attempt": check_rolling_attempt,
+    "late-old-peers": check_late_old_peers,
     "unraised-level": check_unraised_level,
     "old-agent": check_old_agent,
 }

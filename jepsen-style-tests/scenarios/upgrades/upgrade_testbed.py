@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import socket
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -36,6 +37,12 @@ class UpgradeTestbed(Cluster):
     def read_log(self, name: str) -> str:
         return (self.dir / f"{name}.log").read_text(errors="replace")
 
+    def is_listening(self, name: str) -> bool:
+        self.require_running(name)
+        host, port = self.addresses[name].split(":")
+        with socket.socket() as probe:
+            return probe.connect_ex((host, int(port))) == 0
+
     def known_level(self, binary: Path) -> int:
         return int(json.loads(self.run(binary, "version", "-o", "json")).get("known_level", 1))
 
@@ -45,17 +52,17 @@ class UpgradeTestbed(Cluster):
     def await_level(self, level: int) -> None:
         self.until(f"the cluster is at level {level}", lambda: self.level() == level)
 
-    def await_equal_replicas(self) -> None:
-        """All three have the same state."""
-
-        def are_equal() -> bool:
+    def await_followers(self) -> None:
+        def both_follow() -> bool:
             self.require_running(*REPLICAS)
             roles = sorted(replica["role"] for replica in self.json("cluster", "status"))
-            require(roles == ["FOLLOWER", "FOLLOWER", "LEADER"], f"their roles are {roles}")
-            self.ares("verify")
-            return True
+            return roles == ["FOLLOWER", "FOLLOWER", "LEADER"]
 
-        self.until("the replicas are equal", are_equal, retry=True)
+        self.until("two replicas follow a leader", both_follow, retry=True)
+
+    def await_equal_replicas(self) -> None:
+        self.await_followers()
+        self.until("the replicas have the same state", lambda: self.ares("verify"), retry=True)
 
     def restart_replicas(self, *names: str) -> None:
         """Stops all of them before it starts the first."""
