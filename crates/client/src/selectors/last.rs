@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use proto::{Client, v1};
 
 use super::pagination::each_page;
+use crate::connect::feature_level::require_supported_cluster;
 use crate::connect::shown_user;
 use crate::exit::{Failure, NOT_FOUND};
 
@@ -18,7 +19,9 @@ pub async fn newest(client: &Client) -> Result<u64, Failure> {
 
 /// Some of the caller's jobs, the newest first. With a `name` they have that name, and include all unfinished ones.
 pub(super) async fn find_own(client: &Client, name: Option<&str>) -> Result<Vec<v1::Job>, Failure> {
-    let (users, names) = (vec![shown_user(client).await?], name.map(str::to_owned).into_iter().collect());
+    require_supported_cluster(client).await?;
+    let users = vec![shown_user(client).await?];
+    let names = name.map(str::to_owned).into_iter().collect();
     let filter = v1::JobFilter { users, names, whole: true, ..Default::default() };
     let is_meant = |job: &v1::Job| job.service.is_empty();
     let request = v1::ListJobsRequest { ended: true, limit: PAGE_SIZE, brief: true, ..Default::default() };

@@ -14,6 +14,7 @@ use super::syntax::JobSelector;
 use super::tasks::Tasks;
 use crate::array;
 use crate::connect::calls::read_mode;
+use crate::connect::feature_level::require_supported_cluster;
 use crate::connect::{refuse_home_array, shown_user};
 use crate::exit::Failure;
 use crate::global::Global;
@@ -168,6 +169,7 @@ impl Jobs {
         if self.by.names_users() && self.words.iter().any(|word| word.name().is_some()) {
             return Err(Failure::usage("a name selects your own job").advise("with --user, use --name"));
         }
+        require_supported_cluster(client).await?;
         let mut words = Vec::new();
         for word in &self.words {
             words.push(word.clone().resolve_alias(client).await?);
