@@ -110,36 +110,20 @@ impl Error {
             _ => "",
         }
     }
-}
 
-/// An [`Error`] with its `ErrorInfo.metadata`, which is empty unless the call was refused.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{error}")]
-#[non_exhaustive]
-pub struct DetailedError {
-    pub error: Error,
-    pub metadata: BTreeMap<String, String>,
-}
-
-impl From<Error> for DetailedError {
-    fn from(error: Error) -> Self {
-        let metadata = match &error {
+    /// The refusal's `ErrorInfo.metadata`; empty for the other kinds.
+    pub fn metadata(&self) -> BTreeMap<String, String> {
+        match self {
             Error::Refused { metadata, .. } => metadata.clone(),
             _ => BTreeMap::new(),
-        };
-        Self { error, metadata }
+        }
     }
 }
 
-impl From<Status> for DetailedError {
+impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        Self { metadata: metadata(&status).unwrap_or_default(), error: Failure::from(status).into() }
+        Failure::from(status).into()
     }
-}
-
-/// Awaits a client call, and puts the refusal's metadata beside its error: `detailed(client.submit_job(request))`.
-pub async fn detailed<T>(call: impl Future<Output = Result<T, Error>>) -> Result<T, DetailedError> {
-    Ok(call.await?)
 }
 
 /// A status, taken apart for the retry logic and for messages to users.
@@ -243,7 +227,7 @@ mod tests {
     fn an_error_keeps_the_metadata_of_its_refusal() {
         let sent = BTreeMap::from([("cause".to_owned(), "REQUEST_EXPIRED".to_owned())]);
         let error = Error::from(Failure::from(refusal_with_metadata(reason::CONFLICT, "refused", sent.clone())));
-        assert_eq!(DetailedError::from(error).metadata, sent);
+        assert_eq!(error.metadata(), sent);
     }
 
     #[test]

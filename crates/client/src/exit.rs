@@ -8,7 +8,6 @@
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use proto::error::DetailedError;
 use proto::{Error, reason, v1};
 use trust::{PLAINTEXT, is_permanent_error};
 use vocabulary::{Cause, JobState, Verdict};
@@ -192,13 +191,8 @@ fn tls_mismatch_advice(message: &str) -> &'static str {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        DetailedError::from(error).into()
-    }
-}
-
-impl From<DetailedError> for Failure {
-    fn from(DetailedError { error, metadata, .. }: DetailedError) -> Self {
         use tonic::Code;
+        let metadata = error.metadata();
         match error {
             Error::Unreachable(text) if is_permanent_error(&text) => {
                 let advice = tls_mismatch_advice(&text);
@@ -354,11 +348,11 @@ mod tests {
     #[test]
     fn a_removal_that_a_service_blocks_gets_advice_about_its_rollback_generation() {
         let refusal = proto::error::refusal(reason::NOT_EMPTY, "tenant \"a\" has the service chat");
-        let without_cause = Failure::from(DetailedError::from(refusal.clone()));
+        let without_cause = Failure::from(Error::from(refusal));
         assert!(!without_cause.advice.contains("rollback"), "{}", without_cause.advice);
-        let mut error = DetailedError::from(refusal);
-        error.metadata = Cause::UsedByService { service: "chat".into() }.metadata();
-        let failure = Failure::from(error);
+        let cause = Cause::UsedByService { service: "chat".into() };
+        let failure =
+            Failure::from(Error::from(proto::error::refusal_with_metadata(reason::NOT_EMPTY, "", cause.metadata())));
         assert_eq!(failure.code, CONFLICT);
         assert!(failure.advice.contains("service chat keeps for rollback"), "{}", failure.advice);
     }
@@ -377,7 +371,7 @@ mod tests {
     fn an_error_in_json_has_its_code_cause_and_hint() {
         let cause = Cause::TooFewNodes { matching: 1, needed: 2 };
         let refusal = proto::error::refusal_with_metadata(reason::CONFLICT, "too few", cause.metadata());
-        let failure = Failure::from(DetailedError::from(refusal)).advise("ask for less");
+        let failure = Failure::from(Error::from(refusal)).advise("ask for less");
         expect_test::expect![[r#"{"cause":"TOO_FEW_NODES","code":"CONFLICT","excerpt":null,"exit_code":5,"hint":"ask for less","message":"too few","values":{"matching":"1","needed":"2"}}"#]]
             .assert_eq(&failure.json().to_string());
         assert_eq!(Failure::no_replica("none").json()["code"], "UNAVAILABLE");

@@ -359,6 +359,7 @@ pub(super) fn give_up(last: Option<Error>, sent: bool, servers: &[String]) -> Er
             code,
             message: format!("no leader was found (asked {tried})"),
             retry_after: None,
+            metadata: Default::default(),
         },
         Some(refused) => refused,
     }

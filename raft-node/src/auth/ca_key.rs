@@ -187,7 +187,7 @@ pub(crate) async fn fetch_from_cluster(addr: &str, tls: Tls, secret: &Secret) ->
     let public_key = Key::generate().map_err(refused)?.public().into();
     let request = v1::AcceptRequest { secret: secret.expose().to_owned(), public_key, replica: true };
     let reply = group_client(addr, "", secret, Some(tls))?.accept(request).await;
-    let reply = reply.map_err(|source| StartError::Join { addr: addr.to_owned(), source })?;
+    let reply = reply.map_err(|source| StartError::Join { addr: addr.to_owned(), source: Box::new(source) })?;
     Ok((Key::from_bytes(&reply.ca_key).map_err(refused)?, reply.join_token.into()))
 }
 

@@ -119,7 +119,9 @@ impl ServerError {
     pub fn advice(&self) -> &'static str {
         match self {
             // The reason for the group's rejection carries its own advice.
-            ServerError::Start(StartError::Join { source: proto::Error::Refused { reason, .. }, .. }) => {
+            ServerError::Start(StartError::Join { source, .. })
+                if let proto::Error::Refused { reason, .. } = &**source =>
+            {
                 let known =
                     proto::reason::find(reason).filter(|known| known.name != proto::reason::MEMBERSHIP_REFUSED.name);
                 known.map(|known| known.advice).unwrap_or_default()

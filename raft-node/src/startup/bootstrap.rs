@@ -123,7 +123,7 @@ async fn join(
 ) -> Result<(), StartError> {
     let client = group_client(addr, &cluster.to_string(), token, tls)?;
     let reply = client.add_replica(introduction.clone()).await;
-    let reply = reply.map_err(|source| StartError::Join { addr: addr.to_owned(), source })?;
+    let reply = reply.map_err(|source| StartError::Join { addr: addr.to_owned(), source: Box::new(source) })?;
     if reply.cluster_id != cluster.to_string() {
         let what = format!("it is cluster {}, this directory's is {cluster}", reply.cluster_id);
         return Err(StartError::JoinAnswer { addr: addr.to_owned(), what });
@@ -211,7 +211,7 @@ async fn fetch_cluster_id(addr: &str, token: &Secret, tls: Option<Tls>) -> Resul
     let client = group_client(addr, "", token, tls)?
         .with_patience(proto::Patience { call: JOIN_TIMEOUT, attempt: JOIN_TIMEOUT });
     let status = client.status(v1::StatusRequest {}).await;
-    let status = status.map_err(|source| StartError::Join { addr: addr.to_owned(), source })?;
+    let status = status.map_err(|source| StartError::Join { addr: addr.to_owned(), source: Box::new(source) })?;
     // An old group would make this replica a voter that cannot stay.
     if status.known_level < u32::from(FLOOR) {
         return Err(FloorError::OldPeer { addr: addr.to_owned() }.into());

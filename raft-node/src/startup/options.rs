@@ -111,7 +111,7 @@ pub enum StartError {
     #[error("{}", duplicate_replica(*replica, there, here))]
     Twice { replica: u64, there: String, here: String },
     #[error("could not join through {addr}: {source}")]
-    Join { addr: String, source: proto::Error },
+    Join { addr: String, source: Box<proto::Error> },
     #[error("could not join through {addr}: {what}")]
     JoinAnswer { addr: String, what: String },
     #[error("{doing}: {what}")]
@@ -158,7 +158,7 @@ pub(crate) fn group_client(
     token: &Secret,
     tls: Option<Tls>,
 ) -> Result<proto::Client, StartError> {
-    let failed = |source| StartError::Join { addr: addr.to_owned(), source };
+    let failed = |source| StartError::Join { addr: addr.to_owned(), source: Box::new(source) };
     let identity = proto::Identity::new(cluster, token.expose()).map_err(failed)?.trusting(tls);
     Ok(proto::Client::new(vec![addr.to_owned()], identity))
 }

@@ -188,7 +188,7 @@ async fn known_peers(options: &Options, home: &DataDir, identity: Identity) -> B
             let tls = ca_key::load_key(&options.dir)?.map(|keys| keys.tls);
             let client = group_client(addr, &identity.cluster.to_string(), &options.join_token, tls)?;
             let status = client.status(v1::StatusRequest {}).await;
-            status.map_err(|source| StartError::Join { addr: addr.clone(), source })
+            status.map_err(|source| StartError::Join { addr: addr.clone(), source: Box::new(source) })
         };
         match request.await {
             Ok(status) => others.extend(

@@ -40,7 +40,7 @@ fn failure(error: ServerError) -> Failure {
     use ServerError::Start;
     let code = match &error {
         // A join that was refused or not answered gets the same exit code as any other call.
-        Start(StartError::Join { source, .. }) => Failure::from(source.clone()).code,
+        Start(StartError::Join { source, .. }) => Failure::from(proto::Error::clone(source)).code,
         Start(StartError::Identity(IdentityError::Io { .. } | IdentityError::Damaged { .. })) => FAILURE,
         Start(StartError::Identity(_) | StartError::Floor(_)) => CONFLICT,
         Start(StartError::Twice { .. } | StartError::Removed { .. }) => CONFLICT,

@@ -3,7 +3,6 @@
 
 use std::convert::identity;
 
-use proto::error::DetailedError;
 use vocabulary::Cause;
 
 use crate::exit::Failure;
@@ -17,7 +16,7 @@ const OTHER_WINDOW: &str = "choose another time or other nodes; see ares reserva
 pub type OptionName = fn(&'static str) -> &'static str;
 
 /// The refusal of an operator's setting.
-pub fn by_options(error: DetailedError) -> Failure {
+pub fn by_options(error: proto::Error) -> Failure {
     let failure = Failure::from(error);
     let message = describe(&failure);
     let option = message.split(' ').next().filter(|word| word.starts_with("--"));

@@ -3,7 +3,6 @@
 use std::convert::identity;
 
 use api_model::request::FIELD_FLAGS;
-use proto::error::DetailedError;
 use proto::{trace, umask, v1};
 
 use crate::connect::refusal::{OptionName, describe_with, hint};
@@ -29,12 +28,12 @@ fn with_flag_names(message: &str, option_name: OptionName) -> String {
 }
 
 /// The failure of a refused submission, with the options for the fields that the refusal names.
-pub fn explain_refusal(error: DetailedError) -> Failure {
+pub fn explain_refusal(error: proto::Error) -> Failure {
     explain_refusal_with(error, identity)
 }
 
 /// The same for a command that has its own names for the options.
-pub fn explain_refusal_with(error: DetailedError, option_name: OptionName) -> Failure {
+pub fn explain_refusal_with(error: proto::Error, option_name: OptionName) -> Failure {
     let mut failure = Failure::from(error);
     if let Some(hint) = failure.cause.as_deref().and_then(hint) {
         failure.advice = hint;

@@ -15,7 +15,6 @@ use futures::FutureExt;
 use job_runtime::{huge_pages, own_binary};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use proto::error::detailed;
 use proto::v1;
 
 use super::common::COMMON;
@@ -76,8 +75,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
         let failed = |fault: SlurmError| fault.with_context("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
-        let reply =
-            signals.outlast(detailed(client.submit_job(request))).await?.map_err(|error| failed(refused(error)))?;
+        let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(refused(error)))?;
         client::messages::accepted::print_warning("salloc", &reply.warning);
         client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
         let job_id = reply.job_id;

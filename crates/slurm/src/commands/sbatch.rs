@@ -15,7 +15,6 @@ use client::partitions::MAIN;
 use client::process::interrupt_message::InterruptMessage;
 use client::submit::script_lines::{Mark, directive_words, header};
 use client::submit::slurm_site::SiteSettings;
-use proto::error::detailed;
 use proto::{Client, v1};
 
 use super::common::COMMON;
@@ -88,7 +87,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         }
         let mut words =
             InterruptMessage::install("sbatch: interrupted; the job may have been submitted: squeue --me lists yours");
-        let reply = detailed(client.submit_job(request)).await.map_err(|error| failed(refused(error)))?;
+        let reply = client.submit_job(request).await.map_err(|error| failed(refused(error)))?;
         words.change(&format!("sbatch: interrupted; job {} was submitted", reply.job_id));
         let message = match (line.has("parsable"), line.has("quiet")) {
             (true, _) => format!("{}\n", reply.job_id),
@@ -245,7 +244,7 @@ fn batch_pattern(pattern: &str, is_array: bool) -> String {
 async fn preview(client: &Client, request: v1::SubmitJobRequest) -> Result<ExitCode, SlurmError> {
     let partition = request.job.as_ref().and_then(|job| job.labels.get(client::partitions::LABEL).cloned());
     let begin_ms = request.job.as_ref().map_or(0, |job| job.begin_unix_ms);
-    let why = detailed(client.preview_job(request)).await.map_err(refused)?;
+    let why = client.preview_job(request).await.map_err(refused)?;
     let partition = partition.unwrap_or_else(|| MAIN.to_owned());
     let cpus: u32 = why.parts.iter().map(|part| part.cores).sum();
     let nodes = job_runtime::slurm_env::hostlist(why.parts.iter().map(|part| part.node.as_str()));

@@ -23,7 +23,6 @@ use job_runtime::slurm_env::{compress_counts, hostlist};
 use job_runtime::steps::inherited::ProcessState;
 use job_runtime::steps::shim_socket::ShimSocket;
 use job_runtime::variables::ATTEMPT_DIR;
-use proto::error::detailed;
 use proto::v1;
 
 use super::common::COMMON;
@@ -475,10 +474,7 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let spec = request::described(&client, &without_options(line), &holder).await.map_err(failed)?;
     let mut signals = Signals::unless_nohup()?;
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
-    let reply = signals
-        .outlast(detailed(client.submit_job(request)))
-        .await?
-        .map_err(|error| failed(request::refused(error)))?;
+    let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(request::refused(error)))?;
     let (job_id, follower) = (reply.job_id, Follower::new(&client, global).answered());
     client::messages::accepted::print_warning("srun", &reply.warning);
     client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("srun: {warning}"));

@@ -3,7 +3,6 @@
 use client::connect::user;
 use client::job::JobArgs;
 use client::job::submission::{add_umask_and_trace, explain_refusal_with};
-use proto::error::DetailedError;
 use proto::{Client, reason, v1};
 use vocabulary::Cause;
 
@@ -69,7 +68,7 @@ async fn spec_of(client: &Client, job: &JobArgs) -> Result<v1::JobSpec, SlurmErr
 }
 
 /// The refusal of a submission.
-pub fn refused(error: DetailedError) -> SlurmError {
+pub fn refused(error: proto::Error) -> SlurmError {
     let failure = explain_refusal_with(error, slurm_option);
     if matches!(failure.cause.as_deref(), Some(Cause::UnknownDevice { .. })) {
         let advice = "check --gres or --licenses against ares nodes (devices) and ares license list (licenses); request \

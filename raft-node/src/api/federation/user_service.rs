@@ -161,7 +161,7 @@ impl v1::clusters_server::Clusters for Api {
             .glance(glance)
             .await
             .map(Response::new)
-            .map_err(|error| passed_on(error.into()))
+            .map_err(|error| passed_on(error))
     }
 }
 
@@ -189,8 +189,7 @@ impl Api {
         let client = links::client(&cluster, request.addresses.clone(), &request.ca)?;
         old_releases::check_partner(old_releases::partner_version(&client).await.as_deref())?;
         let meet = v1::MeetRequest { secret: request.secret, key: request.key.clone(), summary: Some(self.summary()) };
-        let (theirs, place) =
-            summary::validate_summary(Some(error::detailed(client.meet(meet)).await.map_err(passed_on)?))?;
+        let (theirs, place) = summary::validate_summary(Some(client.meet(meet).await.map_err(passed_on)?))?;
         let partner = Partner::new(cluster, key, request.addresses, place);
         match self
             .commit_operator_change(author, id, Federate::Join { name: theirs.name.clone(), partner }.into())
@@ -207,14 +206,14 @@ impl Api {
 }
 
 /// Converts a partner's error into a status that does not make our client try another replica.
-fn passed_on(error::DetailedError { error, metadata, .. }: error::DetailedError) -> Status {
+fn passed_on(error: proto::Error) -> Status {
     // Only the port for replicas refuses a call with this code and no reason.
     let is_peer_port = matches!(error, proto::Error::Refused { code: tonic::Code::FailedPrecondition, .. })
         && error.reason().is_empty();
     let is_unreachable = is_peer_port
         || matches!(error, proto::Error::Unreachable(_))
         || error.reason() == reason::CLUSTER_MISMATCH.name;
-    let cause = match Cause::from_metadata(&metadata) {
+    let cause = match Cause::from_metadata(&error.metadata()) {
         Some(Cause::AlreadyPartner) => Some(Cause::RemoteAlreadyPartner),
         Some(Cause::PartnerNameTaken) => Some(Cause::RemotePartnerNameTaken),
         cause @ Some(Cause::ClusterNameNeeded | Cause::SecurityMismatch) => cause,

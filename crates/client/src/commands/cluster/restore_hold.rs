@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use proto::error::detailed;
 use proto::v1;
 use vocabulary::Cause;
 
@@ -16,7 +15,7 @@ pub fn confirm(off: &[String], global: &Global) -> Outcome {
     let off_nodes = node_names("--off", off)?;
     let client = client(global)?;
     let request = v1::ConfirmRestoreRequest { request_id: proto::request_id(), off_nodes };
-    runtime()?.block_on(detailed(client.confirm_restore(request))).map_err(|error| with_advice(error.into()))?;
+    runtime()?.block_on(client.confirm_restore(request)).map_err(|error| with_advice(error.into()))?;
     eprintln!("The restore is confirmed: jobs start again.");
     Ok(ExitCode::SUCCESS)
 }

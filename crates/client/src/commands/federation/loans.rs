@@ -1,6 +1,5 @@
 //! Admin commands for loans: hosting a partner's jobs, and writing off a lost partner.
 
-use proto::error::detailed;
 use proto::v1;
 
 use super::refused;
@@ -51,7 +50,7 @@ pub fn host(args: Host, global: &Global) -> Result<String, Failure> {
         ),
     };
     let request = v1::HostClusterRequest { request_id: proto::request_id(), name, account, tenant };
-    let reply = runtime()?.block_on(detailed(client.host_cluster(request))).map_err(refused)?;
+    let reply = runtime()?.block_on(client.host_cluster(request)).map_err(refused)?;
     eprintln!("{message}");
     Ok(reply.name)
 }
@@ -69,7 +68,7 @@ pub fn write_off(WriteOff { partner: name, force, join_token }: WriteOff, global
             .advise("recall jobs safely with ares requeue, or use --force to write the cluster off anyway"));
         }
         let request = v1::WriteOffClusterRequest { request_id: proto::request_id(), name: name.clone() };
-        detailed(client.write_off_cluster(request)).await.map_err(refused)
+        client.write_off_cluster(request).await.map_err(refused)
     })?;
     let jobs: Vec<String> = reply.job_ids.iter().map(u64::to_string).collect();
     let jobs = if jobs.is_empty() {

@@ -7,7 +7,6 @@ mod loans;
 use std::process::ExitCode;
 
 use api_model::request::parse_price;
-use proto::error::{DetailedError, detailed};
 use proto::{Client, Secret, reason, v1};
 use serde_json::json;
 
@@ -134,7 +133,7 @@ fn set_all(Set { own, price, data }: Set, global: &Global) -> Result<String, Fai
             warn_of_gaps(&client, prices).await?;
         }
         let request = v1::SetClusterRequest { request_id: proto::request_id(), prices, data, ..Default::default() };
-        detailed(client.set_cluster(request)).await.map(|reply| reply.name).map_err(refused)
+        client.set_cluster(request).await.map(|reply| reply.name).map_err(refused)
     })?;
     eprintln!("Settings updated; see ares clusters.");
     Ok(name)
@@ -156,7 +155,7 @@ async fn set(client: &Client, Own { name, region }: Own) -> Result<String, Failu
         return Ok(String::new());
     }
     let request = v1::SetClusterRequest { request_id: proto::request_id(), name, region, ..Default::default() };
-    Ok(detailed(client.set_cluster(request)).await.map_err(refused)?.name)
+    Ok(client.set_cluster(request).await.map_err(refused)?.name)
 }
 
 fn draw() -> Result<String, Failure> {
@@ -168,7 +167,8 @@ fn invite(admin: Admin, global: &Global) -> Outcome {
     let secret_hash = trust::hash(secret.as_bytes()).to_vec().into();
     let reply = runtime()?.block_on(async {
         set(&client, admin.own).await?;
-        detailed(client.invite_cluster(v1::InviteClusterRequest { request_id: proto::request_id(), secret_hash }))
+        client
+            .invite_cluster(v1::InviteClusterRequest { request_id: proto::request_id(), secret_hash })
             .await
             .map_err(refused)
     })?;
@@ -199,8 +199,8 @@ fn join(addresses: &str, invitation: &Secret, admin: Admin, global: &Global) -> 
     let v1::ClusterReply { name } = runtime()?.block_on(async {
         let before = named(&client).await?;
         set(&client, admin.own).await?;
-        let joined = detailed(client.join_cluster(request)).await;
-        if joined.as_ref().is_err_and(|error| matches!(error.error, proto::Error::Refused { .. })) {
+        let joined = client.join_cluster(request).await;
+        if joined.as_ref().is_err_and(|error| matches!(error, proto::Error::Refused { .. })) {
             set(&client, before).await?;
         }
         joined.map_err(refused)
@@ -221,7 +221,7 @@ async fn named(client: &Client) -> Result<Own, Failure> {
 
 fn leave(name: String, global: &Global) -> Result<String, Failure> {
     let request = v1::LeaveClusterRequest { request_id: proto::request_id(), name: name.clone() };
-    match runtime()?.block_on(detailed(client(global)?.leave_cluster(request))).map_err(refused)? {
+    match runtime()?.block_on(client(global)?.leave_cluster(request)).map_err(refused)? {
         v1::LeaveClusterReply { waits: true, .. } => eprintln!(
             "The partnership with {name} will end once the jobs already lent have finished; no more will be lent. \
              If {name} is permanently gone, run ares clusters write-off {name}"
@@ -236,7 +236,7 @@ fn leave(name: String, global: &Global) -> Result<String, Failure> {
     Ok(name)
 }
 
-fn refused(error: DetailedError) -> Failure {
+fn refused(error: proto::Error) -> Failure {
     let failure = Failure::from(error);
     if let Some(hint) = failure.cause.as_deref().and_then(crate::connect::refusal::hint) {
         return failure.advise(hint);

@@ -4,7 +4,6 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use proto::error::detailed;
 use proto::{Client, v1};
 use vocabulary::JobState;
 
@@ -117,7 +116,7 @@ pub async fn submit_and_stream(
     let quiet = view.quiet;
     let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
-    let reply = signals.outlast(detailed(client.submit_job(request))).await?.map_err(explain_refusal)?;
+    let reply = signals.outlast(client.submit_job(request)).await?.map_err(explain_refusal)?;
     let job_id = reply.job_id;
     if !quiet {
         let keys = if body.terminal {

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 
 use api_model::request::defaults::RETRIES;
 use api_model::view;
-use proto::error::{DetailedError, detailed};
 use proto::{Client, v1};
 use vocabulary::JobState;
 
@@ -37,7 +36,7 @@ pub fn run(mut args: SubmitArgs, global: Global) -> Outcome {
         let mut submission = Submission { client: &client, job: &args.job, request_id, is_named: false, user, spec };
         submission.adjust(named.filter(|_| !args.dry_run)).await?;
         if args.dry_run {
-            let why = detailed(client.preview_job(submission.request())).await.map_err(explain_refusal)?;
+            let why = client.preview_job(submission.request()).await.map_err(explain_refusal)?;
             return Ok(preview(&why, global.output));
         }
         let again = submission.again();
@@ -80,8 +79,8 @@ impl Submission<'_> {
     }
 
     async fn submit(&self) -> Result<v1::SubmitJobReply, Failure> {
-        let submitted = match detailed(self.client.submit_job(self.request())).await {
-            Err(error) if self.is_named && error.error.reason() == proto::reason::REQUEST_MISMATCH.name => {
+        let submitted = match self.client.submit_job(self.request()).await {
+            Err(error) if self.is_named && error.reason() == proto::reason::REQUEST_MISMATCH.name => {
                 self.repeated().await.ok_or(error)
             }
             submitted => submitted,
@@ -113,8 +112,8 @@ impl Submission<'_> {
     }
 
     /// The refusal, with what to do.
-    async fn refusal(&self, error: DetailedError) -> Failure {
-        let is_used = error.error.reason() == proto::reason::REQUEST_MISMATCH.name;
+    async fn refusal(&self, error: proto::Error) -> Failure {
+        let is_used = error.reason() == proto::reason::REQUEST_MISMATCH.name;
         let failure = explain_refusal(error);
         if failure.code == TIMED_OUT {
             return failure.advise(self.again());

@@ -4,7 +4,6 @@
 use std::process::ExitCode;
 
 use api_model::request::update::Field;
-use proto::error::{DetailedError, detailed};
 use proto::{Client, v1};
 use serde_json::json;
 use vocabulary::Cause;
@@ -236,9 +235,9 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
     let job_id = job.resolve(client).await?;
     let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..to.request.clone() };
     to.needs.bound(client, &mut request).await?;
-    let reply = detailed(client.update_job(request)).await.map_err(|error| {
+    let reply = client.update_job(request).await.map_err(|error| {
         // With options, a node or a device may be what was not found.
-        let is_ambiguous = !to.options.0.is_empty() && error.error.reason() == proto::reason::NOT_FOUND.name;
+        let is_ambiguous = !to.options.0.is_empty() && error.reason() == proto::reason::NOT_FOUND.name;
         if is_ambiguous { explain_refusal(error) } else { refusal(job, job_id, error) }
     })?;
     print_warning("WARNING", &reply.warning);
@@ -319,9 +318,9 @@ fn place(name: JobRef, spec: &v1::JobSpec) -> String {
     format!("Job {name} has priority {}{class}{nice} now.", spec.priority)
 }
 
-fn refusal(job: JobRef, job_id: u64, error: DetailedError) -> Failure {
-    if error.error.reason() == proto::reason::NOT_FOUND.name {
-        return known(error.error, job_id);
+fn refusal(job: JobRef, job_id: u64, error: proto::Error) -> Failure {
+    if error.reason() == proto::reason::NOT_FOUND.name {
+        return known(error, job_id);
     }
     let failure = explain_refusal(error);
     match (failure.cause.as_deref(), job.array()) {
@@ -372,7 +371,7 @@ mod tests {
             retry_after: None,
             metadata: Cause::LimitElapsed { limit_ms: 4_000, elapsed_ms: 7_200_000 }.metadata(),
         };
-        let failure = refusal("17_5".parse().expect("a task"), 23, error.into());
+        let failure = refusal("17_5".parse().expect("a task"), 23, error);
         assert_eq!(failure.message, "--time-limit is 4 s, the job has run for 2 h");
         assert!(failure.code == CONFLICT && failure.advice.contains("-t +30m to extend"), "{}", failure.advice);
     }

@@ -4,7 +4,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use api_model::view;
-use proto::error::{DetailedError, detailed};
 use proto::{Client, reason, v1};
 use vocabulary::text::gpu_repair_advice;
 use vocabulary::text::memory_available;
@@ -265,7 +264,7 @@ enum Verb {
 }
 
 /// The error for a node with no job that waits for `confirm-dead`.
-fn not_stuck(error: DetailedError, node: &str) -> Failure {
+fn not_stuck(error: proto::Error, node: &str) -> Failure {
     let failure = Failure::from(error);
     if matches!(failure.cause.as_deref(), Some(Cause::RecentHeartbeat { .. })) {
         return failure.advise("");
@@ -440,7 +439,7 @@ async fn drain(
         evict_in_ms,
         ..Default::default()
     };
-    detailed(client.set_node_admin(admin)).await.map_err(by_options)?;
+    client.set_node_admin(admin).await.map_err(by_options)?;
     let what = match (evict_in_ms, dropped) {
         (None, None) => "accepts no new jobs; running jobs continue".to_owned(),
         (None, Some(in_ms)) => {
@@ -530,7 +529,7 @@ async fn left_reservations(client: &Client, node: &str, before: Option<Vec<v1::R
 async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Result<NodeChange, Failure> {
     let (request_id, token) = (proto::request_id(), token.unwrap_or_default());
     let request = v1::ConfirmDeadRequest { request_id, node: node.clone(), token };
-    detailed(client.confirm_dead(request)).await.map_err(|error| not_stuck(error, &node))?;
+    client.confirm_dead(request).await.map_err(|error| not_stuck(error, &node))?;
     let what = "is confirmed dead: its attempts are marked lost, and its jobs may start elsewhere";
     Ok(NodeChange { node, what: what.to_owned(), also: Vec::new() })
 }

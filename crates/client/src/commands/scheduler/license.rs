@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use api_model::view;
-use proto::error::{DetailedError, detailed};
 use proto::v1;
 use serde_json::json;
 
@@ -43,7 +42,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 fn set(name: String, count: u32, global: &Global) -> Outcome {
     let client = client(global)?;
     let request = v1::SetLicenseRequest { request_id: proto::request_id(), name: name.clone(), count };
-    runtime()?.block_on(detailed(client.set_license(request))).map_err(refused)?;
+    runtime()?.block_on(client.set_license(request)).map_err(refused)?;
     match count {
         0 => eprintln!("License {name} is deleted."),
         _ => eprintln!("License {name}: at most {count} in use at a time."),
@@ -56,7 +55,7 @@ fn set(name: String, count: u32, global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn refused(error: DetailedError) -> Failure {
+fn refused(error: proto::Error) -> Failure {
     let failure = by_options(error);
     match failure.code {
         NOT_FOUND => failure.advise("see ares license list"),

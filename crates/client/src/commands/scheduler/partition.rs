@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use api_model::view;
-use proto::error::{DetailedError, detailed};
 use proto::v1;
 use serde_json::json;
 
@@ -111,14 +110,13 @@ fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(),
     runtime()?.block_on(async {
         let partition = Some(partition);
         let request = v1::SetPartitionRequest { request_id: proto::request_id(), partition, remove };
-        let reply =
-            with_warnings(&client, async { detailed(client.set_partition(request)).await.map_err(refused) }).await?;
+        let reply = with_warnings(&client, async { client.set_partition(request).await.map_err(refused) }).await?;
         exceeding_jobs::warn(&reply.exceeding);
         Ok(())
     })
 }
 
-fn refused(error: DetailedError) -> Failure {
+fn refused(error: proto::Error) -> Failure {
     let failure = by_options(error);
     match failure.code {
         NOT_FOUND if failure.reason == proto::reason::NOT_FOUND.name => failure.advise("see ares partition list"),

@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use api_model::view::{self, or_never};
-use proto::error::detailed;
 use proto::v1;
 use vocabulary::text::memory;
 
@@ -123,7 +122,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Set(set) => {
             let request = request(*set)?;
             let client = client(&global)?;
-            let reply = runtime()?.block_on(detailed(client.set_policy(request))).map_err(by_options)?;
+            let reply = runtime()?.block_on(client.set_policy(request)).map_err(by_options)?;
             exceeding_jobs::warn(&reply.exceeding);
             eprintln!("The policy is changed.");
             show(&global)

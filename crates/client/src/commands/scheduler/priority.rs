@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use api_model::view;
-use proto::error::detailed;
 use proto::v1;
 use serde_json::json;
 
@@ -67,9 +66,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Remove { priority } => {
             let request = v1::RemovePriorityRequest { request_id: proto::request_id(), name: priority.clone() };
             let client = client(&global)?;
-            runtime()?.block_on(with_warnings(&client, async {
-                Ok(proto::error::detailed(client.remove_priority(request)).await?)
-            }))?;
+            runtime()?.block_on(with_warnings(&client, async { Ok(client.remove_priority(request).await?) }))?;
             done(&global, &priority, "is deleted")
         }
     }
@@ -92,7 +89,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     let before = runtime.block_on(client.list_priorities(v1::ListPrioritiesRequest { read: read_mode(false) }))?;
     let dropped = before.priorities.iter().find(|old| old.name == name).map(|old| dropped_settings(old, &priority));
     let request = v1::SetPriorityRequest { request_id: proto::request_id(), create, priority: Some(priority) };
-    let change = async { detailed(client.set_priority(request)).await.map_err(by_options) };
+    let change = async { client.set_priority(request).await.map_err(by_options) };
     runtime.block_on(with_warnings(&client, change))?;
     for (effect, option) in dropped.unwrap_or_default() {
         eprintln!("WARNING: priority {name} {effect}. To undo that, repeat the command with {option}.");

@@ -4,7 +4,6 @@
 use std::process::ExitCode;
 
 use api_model::view::{self, reservation_state};
-use proto::error::detailed;
 use proto::v1;
 use serde_json::json;
 
@@ -221,7 +220,7 @@ fn create(options: Create, global: &Global) -> Outcome {
         if request.start_unix_ms > 0 {
             request.start_unix_ms += ahead_ms(&client, &options.start).await?;
         }
-        detailed(client.create_reservation(request)).await.map_err(by_options)
+        client.create_reservation(request).await.map_err(by_options)
     })?;
     report(reply.reservation.unwrap_or_default(), global)
 }
@@ -260,7 +259,7 @@ fn set(options: Set, global: &Global) -> Outcome {
         if let Some(start_ms) = request.start_unix_ms.as_mut().filter(|ms| **ms > 0) {
             *start_ms += ahead_ms(&client, options.start.as_deref().unwrap_or_default()).await?;
         }
-        detailed(client.set_reservation(request)).await.map_err(by_options)
+        client.set_reservation(request).await.map_err(by_options)
     })?;
     report(reply.reservation.unwrap_or_default(), global)
 }

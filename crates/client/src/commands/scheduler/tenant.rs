@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::process::ExitCode;
 
 use api_model::view;
-use proto::error::detailed;
 use proto::v1;
 use serde_json::json;
 use vocabulary::text::memory;
@@ -145,7 +144,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::List => list(&global),
         Verb::Remove { tenant } => {
             let request = v1::RemoveTenantRequest { request_id: proto::request_id(), name: tenant.clone() };
-            runtime()?.block_on(proto::error::detailed(client(&global)?.remove_tenant(request)))?;
+            runtime()?.block_on(client(&global)?.remove_tenant(request))?;
             done(&global, &tenant, "is deleted")
         }
     }
@@ -175,8 +174,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     let lists = [&request.owners, &request.members, &request.default_for];
     let has_people = lists.iter().any(|list| list.is_some()) || request.direct_members.is_some();
     let whose = runtime()?.block_on(async {
-        let reply =
-            with_warnings(&client, async { detailed(client.set_tenant(request)).await.map_err(by_options) }).await?;
+        let reply = with_warnings(&client, async { client.set_tenant(request).await.map_err(by_options) }).await?;
         exceeding_jobs::warn(&reply.exceeding);
         if !has_people {
             return Ok::<_, Failure>(None);

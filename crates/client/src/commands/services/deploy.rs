@@ -1,7 +1,6 @@
 //! `ares service deploy`: prints the URL on stdout, and everything else on stderr.
 
 use api_model::view;
-use proto::error::detailed;
 use proto::v1;
 
 use super::wait;
@@ -31,7 +30,7 @@ pub(super) async fn run(follower: &Follower, args: DeployArgs, format: Format) -
 
     let spec = Some(options.into_spec(name.to_string(), template.clone()));
     let request = v1::DeployServiceRequest { request_id: proto::request_id(), user: user(), spec, starts_now: wait };
-    let reply = detailed(client.deploy_service(request)).await.map_err(explain_refusal)?;
+    let reply = client.deploy_service(request).await.map_err(explain_refusal)?;
     let mut service = view::Service::new(&reply.service.unwrap_or_default());
     if let Some(tenant) = &service.allow_tenant
         && let Ok(listed) = client.list_tenants(v1::ListTenantsRequest::default()).await

@@ -15,7 +15,6 @@ mod tests;
 
 use std::process::ExitCode;
 
-use proto::error::detailed;
 use proto::v1;
 use vocabulary::Cause;
 use vocabulary::site::TENANTS;
@@ -98,7 +97,7 @@ fn apply(args: &FileArgs, dry_run: bool, global: &Global) -> Outcome {
     let send = |objects: &[Object], dry_run: bool| -> Result<v1::ApplySiteReply, Failure> {
         let site = Some(request::build(objects)?);
         let request = v1::ApplySiteRequest { request_id: proto::request_id(), site, prune: args.prune, dry_run };
-        Ok(runtime.block_on(detailed(client.apply_site(request)))?)
+        Ok(runtime.block_on(client.apply_site(request))?)
     };
     let reply =
         send(&objects, dry_run).map_err(|failure| locate(&source, &objects, failure, &|it| send(it, true).err()))?;

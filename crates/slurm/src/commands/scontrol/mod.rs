@@ -21,7 +21,6 @@ use client::requirements::Needs;
 use client::selectors::{JobSelector, Motive, ResolvedJobs, Target, TaskAction};
 use client::values::{change_ms, node_names};
 use job_runtime::slurm_env::hostlist;
-use proto::error::detailed;
 use proto::{Client, v1};
 use vocabulary::{JobState, Verdict};
 
@@ -414,7 +413,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             }
             needs.bound(&client, &mut request).await?;
             let v1::UpdateJobReply { hopeless, warning, .. } =
-                detailed(client.update_job(request)).await.map_err(request::refused)?;
+                client.update_job(request).await.map_err(request::refused)?;
             client::messages::accepted::print_warning("scontrol", &warning);
             if !hopeless.is_empty() {
                 eprintln!("scontrol: job {job_id} cannot run on the current nodes and will wait: {hopeless}");
@@ -497,10 +496,10 @@ async fn limit_started_tasks(
             // A task that has started since may have the new limit already, so `+30` must not count twice.
             None => request.limit_ms = lookup::job(client, array).await?.and_then(|job| Some(job.spec?.limit_ms)),
         }
-        match detailed(client.update_job(request)).await {
+        match client.update_job(request).await {
             Ok(_) => {}
-            Err(failed) if failed.error.reason() == proto::reason::ALREADY_ENDED.name => {}
-            Err(failed) if matches!(failed.error, proto::Error::Refused { .. }) => {
+            Err(failed) if failed.reason() == proto::reason::ALREADY_ENDED.name => {}
+            Err(failed) if matches!(failed, proto::Error::Refused { .. }) => {
                 refusals.push(request::refused(failed));
             }
             Err(failed) => return Err(request::refused(failed)),

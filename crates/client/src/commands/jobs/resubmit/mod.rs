@@ -7,7 +7,6 @@ mod overrides;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use proto::error::detailed;
 use proto::{Client, v1};
 use serde_json::json;
 use vocabulary::JobState;
@@ -177,10 +176,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         if args.dry_run {
             for old in &olds {
                 let request = v1::SubmitJobRequest::new(changes.spec(&client, old.id, true).await?, user());
-                super::submit::preview(
-                    &detailed(client.preview_job(request)).await.map_err(explain_refusal)?,
-                    global.output,
-                );
+                super::submit::preview(&client.preview_job(request).await.map_err(explain_refusal)?, global.output);
             }
             return Ok(code);
         }
@@ -393,7 +389,7 @@ async fn submit(
         let _words = InterruptMessage::install(&format!(
             "ares: interrupted; job {job_id} may have been resubmitted. Check with ares queue --me."
         ));
-        let reply = detailed(client.resubmit_job(request)).await.map_err(explain_refusal)?;
+        let reply = client.resubmit_job(request).await.map_err(explain_refusal)?;
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
         goes_on(&reply, !ranges.is_empty(), resume).iter().for_each(|message| eprintln!("{message}"));
