@@ -36,6 +36,9 @@ HTTP_METHODS = {"get", "put", "post", "delete", "options", "head", "patch", "tra
 WIDER_PATTERNS = [("^[a-z0-9._-]+$", "^[a-zA-Z0-9._@-]+$")]
 # Released fields of a job that were removed on purpose. The changelog has the upgrade step of each.
 REMOVED_FIELDS = {"container_env"}
+# Fields of responses that were null only under a leader that is no longer served, as the ends of their locations.
+NEVER_NULL = ("Node.jobs type", "nodes.[].jobs type", "/v1/nodes/{name} 200 application/json.jobs type")
+DAY_MS = 24 * 3600 * 1000
 # JSON Schema keywords, each with the function that picks the wider of two bounds.
 BOUNDS = {"minimum": min, "minLength": min, "minItems": min, "maximum": max, "maxLength": max, "maxItems": max}
 # Fair-share values, which change while jobs run.
@@ -240,11 +243,21 @@ def check_http(
         expect_keys(f"GET {path}", body, json.loads(cluster.http_get(path)))
 
 
+def raised_policy(recorded: dict[str, Any]) -> dict[str, Any]:
+    """A stored cluster rises to level 6 when it starts, which raises the default time for which uploads are kept."""
+    if recorded.get("upload_keep_ms") == 7 * DAY_MS:
+        return recorded | {"upload_keep_ms": 30 * DAY_MS}
+    return recorded
+
+
 def check_site_files(cluster: StoredCluster, fixtures: Path) -> None:
     """Both released files must still describe this cluster, and an export must keep every line."""
-    for name in ("site.toml", "site-export.toml"):
-        expect(f"changes of {name}", [], cluster.json("site", "diff", str(fixtures / name)))
-    recorded = set(read_fixture(fixtures / "site-export.toml").splitlines())
+    # An export spells out the default that `raised_policy` describes.
+    export = cluster.dir / "site-export.toml"
+    export.write_text(read_fixture(fixtures / export.name).replace('upload-keep = "7d"', 'upload-keep = "30d"'))
+    for file in (fixtures / "site.toml", export):
+        expect(f"changes of {file.name}", [], cluster.json("site", "diff", file))
+    recorded = set(export.read_text().splitlines())
     expect("lines missing in the export", set(), recorded - set(cluster.invoke("site", "export").splitlines()))
 
 
@@ -327,7 +340,8 @@ def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
         # Release 0.2.0 has no schema for downloads.
         is_download = at.endswith("octet-stream type") and new == ["string"]
         is_removed = new is None and not REMOVED_FIELDS.isdisjoint(re.split("[. ]", at))
-        if new != old and not (is_widened or is_download or is_removed):
+        is_never_null = at.endswith(NEVER_NULL) and new == [kind for kind in old if kind != "null"]
+        if new != old and not (is_widened or is_download or is_removed or is_never_null):
             yield f"OpenAPI: {at} is {'missing' if new is None else new}, expected {old}"
 
 

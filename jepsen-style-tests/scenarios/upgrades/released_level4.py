@@ -19,6 +19,7 @@ from .released_common import (
     expect_keys,
     json_documents,
     main,
+    raised_policy,
     read_fixture,
     restore_backup,
     service_address,
@@ -44,6 +45,7 @@ def check_site(cluster: StoredCluster, fixtures: Path) -> None:
     check_audit_log(cluster, recorded.pop("audit"))
     # A pending successor of the instance counts as a live job.
     recorded["tenant list"] = [without(tenant, *TENANT_USAGE, "live_jobs") for tenant in recorded["tenant list"]]
+    recorded["policy show"] = raised_policy(recorded["policy show"])
     for command, body in recorded.items():
         # Tokens expire in cluster time, which stops while the cluster is down, so the printed date moves.
         compare = expect_keys if command.startswith("service") else expect

@@ -22,6 +22,7 @@ from .released_common import (
     expect,
     expect_keys,
     main,
+    raised_policy,
     read_fixture,
     recorded_jobs,
     recorded_output,
@@ -62,8 +63,8 @@ SERVICE_SETTINGS = (
 
 def check_settings(cluster: StoredCluster, recorded: dict[str, Any]) -> None:
     check_audit_log(cluster, recorded["audit"])
-    for command in ("policy show", "partition list"):
-        expect(command, recorded[command], cluster.json(*command.split()))
+    expect("policy", raised_policy(recorded["policy show"]), cluster.json("policy", "show"))
+    expect("partitions", recorded["partition list"], cluster.json("partition", "list"))
     tenants = [without(tenant, *TENANT_LOAD) for tenant in recorded["tenant list"]]
     expect("tenants", tenants, cluster.json("tenant", "list"))
 
