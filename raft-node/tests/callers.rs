@@ -268,6 +268,21 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
     running.stop().await;
 }
 
+/// An interrupted bootstrap leaves a state of level 1, as the first release did.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leadership_begins_at_the_floor_and_leaves_the_last_step_to_the_operator() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("first");
+    let identity = Identity::new(ClusterId([7; 16]), Stage::Founding);
+    DataDir::lock(&path).expect("a directory").write(&identity).expect("written");
+    let running = start(&path, Mode::Resume, None).await;
+    running.replica.leadership().wait_for(Option::is_some).await.expect("it leads");
+    assert_eq!(running.replica.level(), statemachine::FLOOR);
+    running.replica.raise_level(statemachine::LEVEL).await.expect("alone, it knows all programs");
+    assert!(running.replica.with_state(|state| state.is_at_latest_level()));
+    running.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_founder_becomes_admin_after_an_interrupted_bootstrap() {
     let dir = tempfile::tempdir().expect("a directory");

@@ -50,8 +50,12 @@ struct JoinApi(Replica);
 #[tonic::async_trait]
 impl Cluster for JoinApi {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {
-        let reply =
-            StatusReply { replica_id: self.0.id(), cluster_id: self.0.cluster().to_string(), ..Default::default() };
+        let reply = StatusReply {
+            replica_id: self.0.id(),
+            cluster_id: self.0.cluster().to_string(),
+            known_level: statemachine::LEVEL.into(),
+            ..Default::default()
+        };
         Ok(Response::new(reply))
     }
 
