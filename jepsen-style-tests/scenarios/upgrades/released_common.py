@@ -39,6 +39,12 @@ REMOVED_FIELDS = {"container_env"}
 # Fields of responses that were null only under a leader that is no longer served, as the ends of their locations.
 NEVER_NULL = ("Node.jobs type", "nodes.[].jobs type", "/v1/nodes/{name} 200 application/json.jobs type")
 DAY_MS = 24 * 3600 * 1000
+# A stored cluster rises to level 6 when it starts. A limit that has the first value then gets the second.
+RAISED_DEFAULTS = {
+    "checkpoint_size_mib": (50 << 10, 1 << 20),
+    "checkpoint_quota_mib": (500 << 10, 4 << 20),
+    "upload_keep_ms": (7 * DAY_MS, 30 * DAY_MS),
+}
 # JSON Schema keywords, each with the function that picks the wider of two bounds.
 BOUNDS = {"minimum": min, "minLength": min, "minItems": min, "maximum": max, "maxLength": max, "maxItems": max}
 # Fair-share values, which change while jobs run.
@@ -244,15 +250,12 @@ def check_http(
 
 
 def raised_policy(recorded: dict[str, Any]) -> dict[str, Any]:
-    """A stored cluster rises to level 6 when it starts, which raises the default time for which uploads are kept."""
-    if recorded.get("upload_keep_ms") == 7 * DAY_MS:
-        return recorded | {"upload_keep_ms": 30 * DAY_MS}
-    return recorded
+    return recorded | {key: new for key, (old, new) in RAISED_DEFAULTS.items() if recorded.get(key) == old}
 
 
 def check_site_files(cluster: StoredCluster, fixtures: Path) -> None:
     """Both released files must still describe this cluster, and an export must keep every line."""
-    # An export spells out the default that `raised_policy` describes.
+    # An export spells out every limit, and the fixtures leave this one of RAISED_DEFAULTS unset.
     export = cluster.dir / "site-export.toml"
     export.write_text(read_fixture(fixtures / export.name).replace('upload-keep = "7d"', 'upload-keep = "30d"'))
     for file in (fixtures / "site.toml", export):

@@ -18,6 +18,7 @@ from .released_common import (
     expect_keys,
     json_documents,
     main,
+    raised_policy,
     read_fixture,
     recorded_jobs,
     restore_backup,
@@ -40,7 +41,7 @@ def check_site(cluster: StoredCluster, fixtures: Path) -> None:
     policy, tenants, budgets, efficiency, usage = (
         it["body"] for it in json_documents(read_fixture(fixtures / "site.jsonl"))
     )
-    expect("policy", policy, cluster.json("policy", "show"))
+    expect("policy", raised_policy(policy), cluster.json("policy", "show"))
     expect("tenants", [without(tenant, *TENANT_USAGE) for tenant in tenants], cluster.json("tenant", "list"))
 
     # The balance is always that of the current month.
