@@ -6,6 +6,7 @@ use proto::client::Jitter;
 use statemachine::record::{FenceStatus, Lease, NodeAdmin, PartState};
 use statemachine::settings::UNLIMITED_LEASE_TTL_MS;
 use statemachine::{NodeId, State, Token};
+use vocabulary::release::is_unserved;
 
 use super::quorum::Quorum;
 use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
@@ -53,6 +54,8 @@ pub enum Refusal {
     UnsafeName,
     #[error("the fence program reported success while {0} stayed on (fix it, then run ares node test-fencing {0})")]
     Untrusted(String),
+    #[error("its agent is refused as too old, so its silence proves nothing (upgrade the agent)")]
+    OldAgent,
     #[error("it is in use (run ares node drain, and wait until its running jobs have left)")]
     InUse,
     #[error("it is silent already, so a test would prove nothing")]
@@ -107,6 +110,8 @@ impl Policy {
             let last_ms = self.last_call_ms.get(&node).copied();
             let allowed = if let Some(survivor) = survivor {
                 Err(Refusal::Untrusted(state.node_name(survivor).to_owned()))
+            } else if state.nodes.get(&node).is_some_and(|node| is_unserved(&node.value.version)) {
+                Err(Refusal::OldAgent)
             } else if is_isolated {
                 Err(Refusal::MassSilence)
             } else if last_ms.is_none() && self.last_call_ms.len() >= limit {

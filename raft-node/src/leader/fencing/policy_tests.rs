@@ -5,7 +5,11 @@ use statemachine::{Command, JobId};
 
 use super::*;
 use crate::leader::fencing::{advice, confirmations};
-use crate::leader::world::{World, new_node, one_gpu};
+use crate::leader::world::{self, World, one_gpu};
+
+fn new_node(name: &str, seed: u8, gpus: u8) -> RegisterNode {
+    RegisterNode { version: vocabulary::release::PREVIOUS.into(), ..world::new_node(name, seed, gpus) }
+}
 
 /// The seconds and nodes of all calls. Nodes 1 to 5 are busy, and 6 is idle.
 fn calls(seconds: impl Iterator<Item = u64>, succeeds: bool, is_silent: impl Fn(u64, u32) -> bool) -> Vec<(u64, u32)> {
@@ -160,6 +164,15 @@ fn a_node_on_a_replicas_host_is_fenced_only_if_the_quorum_can_spare_a_follower()
     assert!(site.run(&[4]).is_empty());
     site.quorum.alive.extend(third);
     assert_eq!(site.run(&[4]), [4]);
+}
+
+#[test]
+fn a_node_that_is_silent_because_its_agent_is_refused_is_not_fenced() {
+    for version in ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"] {
+        let mut site = Site::new(|n| RegisterNode { version: version.into(), ..host(n) }, &[4]);
+        assert!(site.run(&[4]).is_empty(), "{version}");
+        assert_eq!(site.refusal(4), Some(Refusal::OldAgent), "{version}");
+    }
 }
 
 #[test]

@@ -156,7 +156,8 @@ fn devices(node: &v1::Node) -> Option<String> {
 /// The remark on a silent node's jobs, which wait for lease expiry or `confirm-dead`.
 fn left_behind(node: &v1::Node) -> Option<String> {
     let is_silent = node.state == NodeState::Silent || node.is_silent;
-    if !is_silent || node.leases == 0 {
+    // A refused agent is silent while its jobs run, and its node's reason names the remedy.
+    if !is_silent || node.leases == 0 || vocabulary::release::is_unserved(&node.version) {
         return None;
     }
     let jobs = counted(node.leases, "job");
