@@ -16,7 +16,7 @@ use statemachine::State;
 use statemachine::record::LogPosition;
 use statemachine::settings::Settings;
 use statemachine::storage::codec::read_entry;
-use statemachine::storage::{self, LogBounds, Snapshot, Source, snapshot};
+use statemachine::storage::{self, LogBounds, Recovered, Snapshot, Source, snapshot};
 use tempfile::TempDir;
 
 /// The archives of this name of all released versions, unpacked.
@@ -53,13 +53,21 @@ fn released_backups_are_rewritten_byte_for_byte() {
     }
 }
 
-/// The state of a replica's directory, as its image gives it.
-fn opened(dir: &Path) -> State {
+/// Opens a replica's directory as its start does.
+fn recover(dir: &Path) -> Recovered {
     let log = Log::open(&dir.join("log"), Options::default()).expect("the log opens");
     let held = log.reader().state();
-    let position = |id: EntryId| LogPosition { term: id.term, leader: id.node, index: id.index };
-    let bounds = LogBounds { purged: held.purged.map(position), last: held.last.map(position) };
-    let recovered = storage::open(dir, bounds).expect("the state opens");
+    let bounds = LogBounds { purged: held.purged.map(position_of), last: held.last.map(position_of) };
+    storage::open(dir, bounds).expect("the state opens")
+}
+
+fn position_of(id: EntryId) -> LogPosition {
+    LogPosition { term: id.term, leader: id.node, index: id.index }
+}
+
+/// The state of a replica's directory, as its image gives it.
+fn opened(dir: &Path) -> State {
+    let recovered = recover(dir);
     assert_eq!(recovered.source, Source::Image, "{}", dir.display());
     assert!(!dir.join("image.damaged").exists(), "{}", dir.display());
     recovered.state.check().expect("all invariants hold");
@@ -142,6 +150,27 @@ async fn replaying_a_released_log_onto_a_backup_reproduces_the_replicas_state() 
             let mut state = copy.load().expect("it opens");
             replay(&mut state, &dir, image.meta.applied.index).await;
             assert_eq!(state.digest_from_scratch(), image.digest_from_scratch(), "{from}, {name}");
+        }
+    }
+}
+
+/// With its image, such a replica replays hardly an entry at its start.
+#[tokio::test]
+#[ignore = "needs ARES_TEST_DATA"]
+async fn a_killed_replica_that_lost_its_image_replays_to_the_same_state() {
+    for (from, busy) in unpacked("busy") {
+        for name in ["r1/data", "r2/data", "r3/data"] {
+            let dir = busy.path().join(name);
+            let intact = opened(&dir);
+            fs::remove_dir_all(dir.join("image")).expect("the image is there");
+            let recovered = recover(&dir);
+            let mut state = match recovered.source {
+                Source::Empty => State::new(intact.meta.cluster, Settings::default()),
+                _ => recovered.state,
+            };
+            assert!(state.meta.applied.index < intact.meta.applied.index, "{from}, {name} has entries to replay");
+            replay(&mut state, &dir, intact.meta.applied.index).await;
+            assert_eq!(state.digest_from_scratch(), intact.digest_from_scratch(), "{from}, {name}");
         }
     }
 }
