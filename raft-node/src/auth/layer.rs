@@ -152,7 +152,11 @@ impl AuthLayer {
         if is_peer_port || rpc == Rpc::ClusterStatus || self.applied.borrow().level >= FLOOR {
             return Ok(());
         }
-        Err(error::refusal(reason::NOT_LEADER, "this replica is starting, and has not caught up with a leader yet"))
+        let what = format!(
+            "this replica serves requests once it has caught up with a cluster at feature level {FLOOR} or above. If the \
+             cluster runs at a lower one, run ares cluster level {FLOOR}"
+        );
+        Err(error::refusal(reason::NOT_LEADER, what))
     }
 
     /// Rejects clients that connected to the peer port, and names the right address.
