@@ -294,7 +294,8 @@ fn interrupting_a_dev_cluster_stops_its_jobs_and_cleans_up() {
     rustix::process::kill_process(rustix::process::Pid::from_child(&child), Signal::INT).expect("it runs");
     assert!(child.wait().expect("it ends").success());
     assert_eq!(processes("sleep 7324").len(), 0, "the job ended with it");
-    assert_eq!(std::fs::read_dir(temporary.path()).expect("there").count(), 0, "and its directory");
+    let left: Vec<_> = std::fs::read_dir(temporary.path()).expect("there").collect();
+    assert!(left.is_empty(), "and its directory: {left:?}");
 }
 
 fn dev_in(temporary: &std::path::Path, args: &[&str]) -> Command {

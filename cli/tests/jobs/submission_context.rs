@@ -8,7 +8,6 @@ use std::process::Command;
 use test_cluster::wait;
 
 use crate::harness::{Cluster, Ran, Running, ares, run};
-use sha2::{Digest, Sha256};
 
 #[test]
 fn a_job_starts_with_the_expected_directory_and_environment() {
@@ -135,7 +134,7 @@ fn missing_on_the_nodes(cluster: &Cluster) {
     assert_eq!(exit_code(&[], &[], &work), 0, "it names no local file");
 }
 
-/// Request IDs are per user, and those of release 0.1.0 are still recognized.
+/// Request IDs are per user.
 fn request_ids(cluster: &Cluster) {
     let submit = |user: &str, id: &str| {
         let args = ["submit", "--request-id", id, "--", "true"];
@@ -151,14 +150,8 @@ fn request_ids(cluster: &Cluster) {
         assert_eq!(in_dir(cluster, &cluster.path("."), &args, &env).ok().out, first, "repeated from another shell");
     }
 
-    let digest: [u8; 16] = Sha256::digest(b"weekly")[..16].try_into().expect("16 bytes");
-    let id = uuid::Uuid::new_v8(digest).to_string();
-    // As that release left it to the cluster, and its own lease.
-    let args = ["submit", "--request-id", &id, "--kill-grace", "5s", "--lease-ttl", "5m", "--", "true"];
-    let former = in_dir(cluster, &cluster.path("."), &args, &[("USER", "ann")]).ok().out;
-    assert_eq!(submit("ann", &id), former, "said again by its own id");
-    assert_eq!(submit("ann", "weekly"), former, "it was submitted before an upgrade");
-    assert_ne!(submit("bob", "weekly"), former);
+    let id = "8850eced-986e-8360-b9b3-50835a621bcf";
+    assert_eq!(submit("ann", id), submit("ann", id), "a UUID is used as it is");
 }
 
 fn gpus_of_a_process(cluster: &Cluster) {

@@ -484,10 +484,6 @@ fn a_request_id_belongs_to_the_authenticated_user() {
     assert_ne!(submit(&bob, "runner", "nightly"), job);
     assert_eq!(submit(&alice, "laptop", "nightly"), job);
 
-    let before_upgrade = submit(&alice, "runner", &proto::named::id_of("runner", "weekly").to_string());
-    assert_eq!(submit(&alice, "runner", "weekly"), before_upgrade);
-    assert_ne!(submit(&bob, "runner", "weekly"), before_upgrade);
-
     cluster.ares(&["cancel", job.trim()]).ok();
     let [first, repeated] = ["runner", "laptop"].map(|local_user| {
         let mut command = cluster.command(&["resubmit", job.trim(), "--request-id", "again"]);
