@@ -343,8 +343,9 @@ class Job:
 
     def _array_tasks(self) -> dict[int, Job] | None:
         """An array's tasks, or their reruns, by index. None for another job."""
-        array = self.show()["array"]
-        if array is None:
+        array = self.show()["array"] or {}
+        # A task has this key too, without the indexes.
+        if "indexes" not in array:
             return None
         if sum(last - first + 1 for first, last in array["indexes"]) > MAX_VISITED_TASKS:
             raise TooLarge(f"array {self.id} has more than {MAX_VISITED_TASKS} tasks: use task(index) for each one")
