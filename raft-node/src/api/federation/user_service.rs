@@ -161,7 +161,7 @@ impl v1::clusters_server::Clusters for Api {
             .glance(glance)
             .await
             .map(Response::new)
-            .map_err(|error| passed_on(error))
+            .map_err(passed_on)
     }
 }
 
