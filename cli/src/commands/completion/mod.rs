@@ -36,14 +36,11 @@ enum Shell {
 }
 
 pub fn run(args: Args) -> Outcome {
-    output::data(&format!(
-        "{}",
-        match args.shell {
-            Shell::Bash => include_str!("ares.bash"),
-            Shell::Zsh => include_str!("ares.zsh"),
-            Shell::Fish => include_str!("ares.fish"),
-        }
-    ));
+    output::data(match args.shell {
+        Shell::Bash => include_str!("ares.bash"),
+        Shell::Zsh => include_str!("ares.zsh"),
+        Shell::Fish => include_str!("ares.fish"),
+    });
     Ok(ExitCode::SUCCESS)
 }
 

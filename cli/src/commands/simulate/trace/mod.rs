@@ -50,7 +50,7 @@ pub(super) fn run(jobs: &Path, nodes: &Path, args: &Args, global: &Global) -> Ou
         None => client::output::raw(html::page(&experiment).as_bytes()),
         Some(Format::Json) => client::output::json(&report::document(&experiment)),
         Some(Format::Jsonl) => report::documents(&experiment).iter().for_each(output::data_line),
-        Some(Format::Name) => experiment.results.iter().for_each(|result| output::data_line(&result.policy.name)),
+        Some(Format::Name) => experiment.results.iter().for_each(|result| output::data_line(result.policy.name)),
         Some(Format::Table) => report::table(&experiment),
     }
     Ok(ExitCode::SUCCESS)
