@@ -19,13 +19,14 @@ use tonic::{Status, Streaming};
 use crate::auth::ca_key;
 use crate::data_dir::LOG_DIR;
 use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError, Stage};
+use crate::files::uploads;
 use crate::log::{Done, EntryId, Log, LogError, Options, Vote};
 use crate::raft::snapshot::transfer;
 use crate::raft::state::verification_mark::MarkedState;
 use crate::raft::transport::{service, wire};
 use crate::replica::{Peer, Replica};
+use crate::server;
 use crate::wall_clock::wall_ms;
-use crate::{server, uploads};
 
 pub use crate::auth::ca_key::is_awaited as awaits_key;
 

@@ -19,6 +19,7 @@ pub mod auth;
 pub mod backup;
 pub mod data_dir;
 pub mod feature_level;
+pub mod files;
 pub mod floor;
 pub mod leader;
 pub mod leadership;
@@ -37,7 +38,6 @@ pub mod simulated;
 #[cfg(not(feature = "simulated"))]
 mod sockets;
 mod startup;
-mod uploads;
 mod wall_clock;
 pub use api::requests::is_node_name;
 pub use data_dir::copy_detection::does_not_last;

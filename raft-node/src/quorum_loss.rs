@@ -14,13 +14,13 @@ use crate::auth::ca_key;
 use crate::backup::{self, BackupError, Restore, Restored};
 use crate::data_dir::identity::{DataDir, Identity, IdentityError};
 use crate::data_dir::members_file;
+use crate::files::uploads::store;
 use crate::raft::transport::peer_discovery;
 use crate::replica::Peer;
 use crate::runtime::blocking;
 use crate::server;
 use crate::startup::options::{Mode, Options, StartError, group_client};
 use crate::startup::recovery::{self, LocalRecovery};
-use crate::uploads::store;
 
 /// How long another member of the old group has to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,6 +13,7 @@ use trust::{Authority, Certificate, Tls};
 use crate::auth::ca_key::Keys;
 use crate::auth::key_rotation::KeyRotation;
 use crate::data_dir::identity::{ClusterId, DataDir, Identity};
+use crate::files::uploads::Uploads;
 use crate::leadership::Leadership;
 use crate::linearizable_read::{ReadError, Reads};
 use crate::log::Log;
@@ -26,7 +27,6 @@ use crate::raft::state::machine::Shared;
 use crate::raft::transport::peer_discovery::PeerDiscovery;
 use crate::raft::transport::pool::Pool;
 use crate::runtime::on_own_thread;
-use crate::uploads::Uploads;
 use crate::wall_clock;
 
 pub use crate::raft::state::machine::{Applied, Digest};

@@ -1,12 +1,12 @@
 //! The agent joins a cluster, runs attempts, keeps their leases and reports their ends. All its decisions are in the
 //! pure [`core`]; the rest of this module is the I/O around it.
 
-pub mod checkpoints;
 pub mod cluster;
 pub mod containers;
 pub mod core;
 pub mod data_dir;
 mod event_loop;
+pub mod files;
 pub mod health;
 pub mod launch;
 pub mod node;
@@ -15,8 +15,6 @@ pub mod server;
 pub mod settings;
 pub mod shutdown;
 mod stalls;
-pub mod trees;
-mod uploads;
 pub mod workers;
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! Copies are deleted on instruction, and disk use is bounded.
 
-use gpu_agent::agent::checkpoints::surplus::MAX_VERSIONS_PER_JOB;
+use gpu_agent::agent::files::versions::surplus::MAX_VERSIONS_PER_JOB;
 use statemachine::Command;
 
 use super::model::Site;

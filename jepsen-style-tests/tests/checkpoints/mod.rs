@@ -11,10 +11,10 @@ mod removal;
 #[path = "../../../statemachine/tests/world/mod.rs"]
 mod world;
 
-use gpu_agent::agent::checkpoints::core::OperationError;
+use gpu_agent::agent::files::versions::core::OperationError;
 use jepsen_style_tests::sim::random::Rng;
 use job_runtime::checkpoint_log::Response;
-use raft_node::leader::checkpoints::sync;
+use raft_node::files::versions::sync;
 use statemachine::Command;
 use statemachine::command::{LaunchFault, PartReport, SetPolicy};
 
@@ -444,5 +444,5 @@ fn a_report_that_changes_no_checkpoint_notifies_no_node() {
     set.reports.insert(node(0), u64::MAX);
     let mut after = before.clone();
     after.insert(site.job, set);
-    assert!(raft_node::leader::checkpoints::affected_nodes(before, &after).is_empty());
+    assert!(raft_node::files::versions::affected_nodes(before, &after).is_empty());
 }

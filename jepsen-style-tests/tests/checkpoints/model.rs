@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, OperationError, is_open, key_of};
-use gpu_agent::agent::checkpoints::surplus::Conditions;
+use gpu_agent::agent::files::versions::core::{Action, Core, Key, Operation, OperationError, is_open, key_of};
+use gpu_agent::agent::files::versions::surplus::Conditions;
 use job_runtime::checkpoint_log::Response;
 use proto::v1;
-use raft_node::leader::checkpoints::{affected_nodes, placement, sync};
+use raft_node::files::versions::{affected_nodes, placement, sync};
 use raft_node::leader::node_needs::{self, Need};
 use statemachine::command::{NodeOut, PartReport, RegisterNode, SubmitJob};
 use statemachine::record::CheckpointSet;

@@ -1,7 +1,7 @@
 //! A node that is briefly silent has lost nothing, so a job waits for its files.
 
 use jepsen_style_tests::sim::random::Rng;
-use raft_node::leader::checkpoints::persist::copies_to_fetch;
+use raft_node::files::versions::persist::copies_to_fetch;
 use raft_node::leader::node_needs::Kind;
 use statemachine::command::{LaunchFault, PartReport};
 use statemachine::record::FenceStatus;

@@ -1,7 +1,7 @@
 //! Reports that cover only some of a node's jobs.
 
 use proto::v1;
-use raft_node::leader::checkpoints::sync;
+use raft_node::files::versions::sync;
 use statemachine::{Command, JobId};
 
 use super::model::{Site, node};

@@ -2,7 +2,7 @@
 
 use job_runtime::checkpoint_log::Response;
 use statemachine::Command;
-use statemachine::checkpoints::CopyPlacement;
+use statemachine::files::versions::CopyPlacement;
 use statemachine::nodes::selector::Selector;
 
 use super::model::{Site, node};

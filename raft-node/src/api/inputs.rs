@@ -19,9 +19,9 @@ use super::jobs::history::HistoryReadError;
 use super::requests::FieldErrors;
 use crate::auth::authenticate::Person;
 use crate::auth::node_certificates::CallingMachine;
-use crate::leader::checkpoints::inputs::tree_name;
-use crate::leader::checkpoints::persist::{last_run, stale_input_error, version_with_input};
-use crate::leader::checkpoints::sync::readable_shards;
+use crate::files::inputs::tree_name;
+use crate::files::versions::persist::{last_run, stale_input_error, version_with_input};
+use crate::files::versions::sync::readable_shards;
 
 const FIELD: &str = "inputs";
 const MAX_INPUTS: usize = 64;

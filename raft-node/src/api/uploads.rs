@@ -12,8 +12,8 @@ use tonic::{Request, Response, Status};
 use super::Api;
 use super::requests::{self, FieldErrors};
 use crate::auth::node_certificates::CallingMachine;
-use crate::uploads::archive;
-use crate::uploads::store::Chunks;
+use crate::files::uploads::archive;
+use crate::files::uploads::store::Chunks;
 
 /// How long one call waits for the other replicas: less than a client waits for the call.
 const REPLICATION_WAIT: Duration = Duration::from_secs(2);

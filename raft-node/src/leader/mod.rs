@@ -2,7 +2,6 @@
 //! sets. Data here lives for one term; anything durable is in the replicated state.
 
 pub mod agents;
-pub mod checkpoints;
 mod external_program;
 pub mod fencing;
 pub mod histogram;
@@ -298,9 +297,9 @@ async fn serve(
     loops.spawn(idle::run(context.clone(), board.mailer.clone()));
     loops.spawn(services::run(context.clone()));
     loops.spawn(streams::run(context.clone()));
-    loops.spawn(checkpoints::notify_agents(context.clone()));
-    loops.spawn(checkpoints::reconcile(context.clone()));
-    loops.spawn(checkpoints::copy_inputs(context.clone()));
+    loops.spawn(crate::files::versions::notify_agents(context.clone()));
+    loops.spawn(crate::files::versions::reconcile(context.clone()));
+    loops.spawn(crate::files::versions::copy_inputs(context.clone()));
     loops.spawn(traces::run(context.clone()));
     loops.spawn(planner::run(context.clone(), kept.clone(), board.plans.clone()));
     let _ = changes.changed().await;

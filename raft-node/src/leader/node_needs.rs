@@ -11,8 +11,8 @@ use statemachine::collections::table::Table;
 use statemachine::record::{CheckpointSet, CheckpointVersion, Part, PartState, Shard};
 use statemachine::{JobId, NodeId, State};
 
-use super::checkpoints::inputs::{InputCopies, InputNeed};
-use super::checkpoints::placement::{is_in_service, next_target, stalled_shard};
+use crate::files::inputs::{InputCopies, InputNeed};
+use crate::files::versions::placement::{is_in_service, next_target, stalled_shard};
 
 /// What the agents have reported of their files during this term, beyond what the state records.
 #[derive(Clone, Default)]

@@ -18,9 +18,9 @@ use super::transport::pool::Pool;
 use super::types::{Peer, TypeConfig};
 use crate::data_dir::identity::{DataDir, Identity, Stage};
 use crate::data_dir::members_file;
+use crate::files::uploads::Uploads;
 use crate::log::LogReader;
 use crate::runtime::blocking;
-use crate::uploads::Uploads;
 
 /// Time between tries while another change is being committed.
 const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(20);

@@ -17,6 +17,7 @@ use crate::auth::layer::AuthLayer;
 use crate::data_dir::copy_detection::DirOrigin;
 use crate::data_dir::identity::{DataDir, Identity, Stage};
 use crate::data_dir::members_file;
+use crate::files::uploads::Uploads;
 use crate::floor;
 use crate::leadership::{Announcer, Leadership};
 use crate::linearizable_read::Reads;
@@ -39,7 +40,6 @@ use crate::raft::{Raft, openraft_config};
 use crate::replica::Inner;
 use crate::runtime::blocking;
 use crate::sockets::{self, TcpListener};
-use crate::uploads::Uploads;
 use crate::wall_clock::PeerClocks;
 
 /// What a replica is built from.

@@ -1,11 +1,11 @@
-//! ReportCheckpoints and ReconcileCheckpoints store what [`crate::checkpoints`] computes. PlaceCopies enters the
+//! ReportCheckpoints and ReconcileCheckpoints store what [`crate::files::versions`] computes. PlaceCopies enters the
 //! leader's decisions, and ignores those that are no longer valid. All may be repeated.
 //!
 //! Refuses NOT_FOUND (the node). Emits the changes of the jobs' holds.
 
-use crate::checkpoints::{CopyPlacement, JobReport, MAX_JOBS_PER_COMMAND};
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Rejection, Reply};
+use crate::files::versions::{CopyPlacement, JobReport, MAX_JOBS_PER_COMMAND};
 use crate::id::{JobId, NodeId, TaskKey};
 use crate::record::{Checkpoint, CheckpointSet, CheckpointVersion, StoredReply};
 use crate::state::State;

@@ -269,7 +269,7 @@ pub enum Command {
     /// What a node has of these jobs' managed checkpoints.
     ReportCheckpoints {
         node: NodeId,
-        reports: Vec<crate::checkpoints::JobReport>,
+        reports: Vec<crate::files::versions::JobReport>,
     },
     /// Brings these jobs' managed checkpoints up to date with the nodes and the time.
     ReconcileCheckpoints {
@@ -302,7 +302,7 @@ pub enum Command {
     ConfirmRestore,
     /// The leader's choice of the nodes that store shards of managed checkpoints.
     PlaceCopies {
-        placements: Vec<crate::checkpoints::CopyPlacement>,
+        placements: Vec<crate::files::versions::CopyPlacement>,
     },
     /// Deploys the service's previous working generation as its next one.
     RollbackService {

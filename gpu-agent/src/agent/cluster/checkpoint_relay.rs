@@ -12,9 +12,9 @@ use proto::{Client, Error, reason, v1};
 use tokio::runtime::Handle;
 
 use super::session::LogThrottle;
-use crate::agent::checkpoints::Checkpoints;
-use crate::agent::checkpoints::core::is_open;
 use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::files::versions::Checkpoints;
+use crate::agent::files::versions::core::is_open;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Refusals of the checkpoint itself. Any other error is retried.

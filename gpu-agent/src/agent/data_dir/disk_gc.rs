@@ -21,7 +21,7 @@ use super::pins::Pins;
 use super::retention::{DAY_MS, EndedAttempt, RemovalReason, evictable, expired, select_evictions};
 use super::step_images::ImageEviction;
 use super::trash::Trash;
-use crate::agent::checkpoints::Checkpoints;
+use crate::agent::files::versions::Checkpoints;
 use crate::agent::launch::launcher::LauncherRequest;
 use crate::agent::recovery::exit_journals;
 use crate::agent::server::logs::format_minute;

@@ -36,6 +36,7 @@ use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant, ServerRec
 use crate::agent::data_dir::fence::{Fence, FenceEntry, FenceState, Refusal};
 use crate::agent::data_dir::io_watchdog::IoWatchdog;
 use crate::agent::data_dir::step_images;
+use crate::agent::files::uploads;
 use crate::agent::health::dir_access::DirAccess;
 use crate::agent::health::unreported_faults;
 use crate::agent::node::cgroup_support::CgroupSupport;
@@ -43,7 +44,6 @@ use crate::agent::node::custom_devices::Devices;
 use crate::agent::recovery::foreign_namespace;
 use crate::agent::server::stdin;
 use crate::agent::stalls::stated::ProgressRule;
-use crate::agent::uploads;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, Spec, User, Warning};
 use crate::job::self_contained::is_self_contained;

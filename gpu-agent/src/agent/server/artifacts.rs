@@ -20,7 +20,7 @@ use vocabulary::removal::{is_everything, is_removed};
 use super::logs::{NodeService, missing};
 use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::data_dir::results::UNSYNCED;
-use crate::agent::trees::stored_dir;
+use crate::agent::files::trees::stored_dir;
 use crate::agent::workers::{Frame, Owner, Worker};
 use crate::worker::fetch::{Fetch, FetchError, not_found};
 use crate::worker::manifest;

@@ -5,7 +5,7 @@ use proto::v1::agent_trees_server::AgentTrees;
 use tonic::{Request, Response, Status};
 
 use super::logs::NodeService;
-use crate::agent::trees::reader::{self, Chunks};
+use crate::agent::files::trees::reader::{self, Chunks};
 
 #[tonic::async_trait]
 impl AgentTrees for NodeService {

@@ -1,4 +1,4 @@
-//! Copies directory trees, for [`crate::agent::trees`]. A tree travels as an uncompressed tar archive. The archive is
+//! Copies directory trees, for [`crate::agent::files::trees`]. A tree travels as an uncompressed tar archive. The archive is
 //! deterministic, so a copy has the digest of its original. Stored digests depend on its exact bytes.
 
 mod conflict;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gpu_agent::agent::checkpoints::core::{Key, key_of};
+use gpu_agent::agent::files::versions::core::{Key, key_of};
 use job_runtime::checkpoint_log::Response;
 use proto::v1;
 use statemachine::{JobId, State, Token};

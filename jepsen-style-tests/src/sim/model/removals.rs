@@ -2,7 +2,7 @@
 //! directories to empty. No removal is accepted while the files are in use, and no agent empties the directory of an
 //! attempt that no accepted removal preceded (`removes_only_on_order`).
 
-use gpu_agent::agent::checkpoints::removals::concerns;
+use gpu_agent::agent::files::removals::concerns;
 use proto::v1::FileRemoval;
 use statemachine::command::{RemoveFiles, SubmitJob};
 use statemachine::{Command, JobId, State, TenantId};

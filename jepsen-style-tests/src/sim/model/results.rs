@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use gpu_agent::agent::checkpoints::input_copies::InputAction;
+use gpu_agent::agent::files::inputs::copies::InputAction;
 use proto::v1;
-use raft_node::leader::checkpoints::inputs::{find_origin, tree_name};
+use raft_node::files::inputs::{find_origin, tree_name};
 use statemachine::{JobId, NodeId, State};
 
 use super::versions::VersionEvent;

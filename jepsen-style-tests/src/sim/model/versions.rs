@@ -1,21 +1,21 @@
 //! Managed checkpoints: jobs that save, and the disk and calls around each agent's real [`Core`]. Mirrors the driver
-//! and store of `gpu_agent::agent::checkpoints`.
+//! and store of `gpu_agent::agent::files::versions`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gpu_agent::agent::checkpoints::core::{
-    Action, Core, Key, Operation, OperationError, SEAL_RETRY_INTERVAL_MS, directory_after_capture, is_open, key_of,
-};
-use gpu_agent::agent::checkpoints::input_copies::InputCopies;
-use gpu_agent::agent::checkpoints::removals::Removals;
-use gpu_agent::agent::checkpoints::surplus::Conditions;
 use gpu_agent::agent::core::Event as AgentEvent;
 use gpu_agent::agent::core::part::Container;
+use gpu_agent::agent::files::inputs::copies::InputCopies;
+use gpu_agent::agent::files::removals::Removals;
+use gpu_agent::agent::files::versions::core::{
+    Action, Core, Key, Operation, OperationError, SEAL_RETRY_INTERVAL_MS, directory_after_capture, is_open, key_of,
+};
+use gpu_agent::agent::files::versions::surplus::Conditions;
 use gpu_agent::ipc::record::Failure;
 use job_runtime::checkpoint_log::Response;
 use proto::v1::{self, PersistTrigger};
-use raft_node::leader::checkpoints::sync;
+use raft_node::files::versions::sync;
 use raft_node::leader::node_needs::Inventory;
 use statemachine::NodeId;
 

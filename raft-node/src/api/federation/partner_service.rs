@@ -11,7 +11,7 @@ use super::links::{self, BECAME_SECURE, PartnerLink, actor};
 use super::{check_alike, pair_key, sixteen, summary};
 use crate::api::{Api, old_releases};
 use crate::auth::authenticate::{AuthMethod, Person};
-use crate::uploads::store::Chunks;
+use crate::files::uploads::store::Chunks;
 
 /// The user for which a partner's job is estimated, if its jobs have no account here.
 pub(super) const GUEST: &str = "guest";

@@ -9,7 +9,7 @@ use tonic::Status;
 use super::output::passed_on;
 use crate::api::Api;
 use crate::api::uploads::no_upload;
-use crate::uploads::store::Chunks;
+use crate::files::uploads::store::Chunks;
 
 impl Api {
     /// The partner's side: streams a guest's upload from its home cluster.

@@ -19,7 +19,7 @@ use super::history::HistoryReadError;
 use super::resource_update::{self, Layout};
 use crate::api::errors::with_cause;
 use crate::api::{Api, enum_names, spec};
-use crate::leader::checkpoints::view::displayed_path;
+use crate::files::versions::view::displayed_path;
 
 /// Most ranges of indexes in a reply.
 const MAX_RANGES: usize = 100_000;

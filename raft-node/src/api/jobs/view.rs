@@ -18,8 +18,8 @@ use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 use super::notes;
 use crate::api::{causes, enum_names, spec};
 use crate::auth::authenticate::Person;
+use crate::files::{removals, versions};
 use crate::leader::agents::desired_set::gpu_uuids;
-use crate::leader::checkpoints;
 
 pub fn user_name(state: &State, user: UserId) -> String {
     state.user_name(user).to_owned()
@@ -374,11 +374,11 @@ fn set_array_fields(view: &mut v1::Job, array: &Array, progress: &Progress) {
 fn set_file_fields(view: &mut v1::Job, state: &State, job: &Job, task: Option<&Task>) {
     let id = JobId(view.id);
     if let Some(set) = state.checkpoints.get(&id) {
-        view.checkpoint_snapshots = checkpoints::view::versions(state, set);
-        view.checkpoint_warnings = checkpoints::view::warnings(state, id, set);
+        view.checkpoint_snapshots = versions::view::versions(state, set);
+        view.checkpoint_warnings = versions::view::warnings(state, id, set);
         if let Some(task) = task {
             let attempts: Vec<&AttemptRow> = task.attempts.iter().collect();
-            let copies = checkpoints::persist::copies_to_fetch(state, id, set, &attempts);
+            let copies = versions::persist::copies_to_fetch(state, id, set, &attempts);
             view.persisted_copies = copies.current;
             view.stale_copies = copies.stale;
         }
@@ -386,9 +386,9 @@ fn set_file_fields(view: &mut v1::Job, state: &State, job: &Job, task: Option<&T
     if let Some(task) = task
         && task.attempt > 1
     {
-        view.checkpoint_warnings.extend(checkpoints::persist::left_files_notice(state, id, task.attempt));
+        view.checkpoint_warnings.extend(versions::persist::left_files_notice(state, id, task.attempt));
     }
-    view.removals = state.removals_of(id, job).map(checkpoints::removals::shown).collect();
+    view.removals = state.removals_of(id, job).map(removals::shown).collect();
 }
 
 fn array_progress(array: &Array, progress: &Progress) -> v1::ArrayProgress {

@@ -372,8 +372,8 @@ async fn read_stream(
             node = Some(from);
             context.links.connect(from, link.clone());
             context.offer(&BTreeSet::from([from]));
-            if context.replica.with_state(|state| crate::leader::checkpoints::concerns(state, from)) {
-                link.send(crate::leader::checkpoints::NOTIFICATION);
+            if context.replica.with_state(|state| crate::files::versions::concerns(state, from)) {
+                link.send(crate::files::versions::NOTIFICATION);
             }
         }
         context.remarks.record(from, &message.remark);

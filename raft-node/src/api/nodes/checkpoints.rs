@@ -5,8 +5,8 @@ use tonic::{Request, Status};
 
 use crate::api::{Api, old_releases};
 use crate::auth::node_certificates::CallingMachine;
-use crate::leader::checkpoints::scope::Scope;
-use crate::leader::checkpoints::{placement, sync};
+use crate::files::versions::scope::Scope;
+use crate::files::versions::{placement, sync};
 
 impl Api {
     pub(super) async fn sync_node_checkpoints(

@@ -10,7 +10,7 @@ use statemachine::{NodeId, State, Token};
 use crate::api::enum_names;
 use crate::api::jobs::attachments::name_inside;
 
-use crate::leader::checkpoints::persist;
+use crate::files::versions::persist;
 
 /// The node lists of leases, so that each is compressed once for all its nodes. It is valid for one state.
 #[derive(Default)]

@@ -12,8 +12,8 @@ use tokio::sync::{Notify, mpsc};
 use super::affected_nodes::{Affected, AffectedNodes};
 use super::desired_delta::DesiredDelta;
 use super::desired_set::GangCache;
+use crate::files::versions::NOTIFICATION;
 use crate::leader::LeaderContext;
-use crate::leader::checkpoints::NOTIFICATION;
 use crate::leader::rate_limiter::{self, RateLimiter};
 
 /// Under sustained load, changes within this interval are merged into one message.
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn dropped_notifications_are_preceded_by_one_that_asks_for_a_full_report() {
-        use crate::leader::checkpoints::notification;
+        use crate::files::versions::notification;
         let (link, mut end) = AgentStream::new();
         (1..100).for_each(|job| link.notify(notification(vec![job])));
         let queued = Vec::from_iter(std::iter::from_fn(|| end.acks.try_recv().ok()));

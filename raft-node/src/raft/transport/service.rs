@@ -26,6 +26,8 @@ use super::peer_discovery::PeerDiscovery;
 use super::pool::{AT, FROM, PROCESS};
 use super::wire::{self, AppendResponse, SnapshotHeader, VoteMessage, Wire};
 use crate::auth::key_rotation::KeyRotation;
+use crate::files::uploads::Uploads;
+use crate::files::uploads::store::{Chunks, Store};
 use crate::linearizable_read::Reads;
 use crate::log::storage::to_id;
 use crate::log::{LogError, LogReader};
@@ -35,8 +37,6 @@ use crate::raft::snapshot::transfer::{MAX_HISTORY_JOBS, file_parts, is_whole, re
 use crate::raft::state::machine::Shared;
 use crate::raft::types::{LogId, Peer, SnapshotFiles, TypeConfig, Vote};
 use crate::runtime::blocking;
-use crate::uploads::Uploads;
-use crate::uploads::store::{Chunks, Store};
 use crate::wall_clock::wall_ms;
 
 /// Rows of history that may wait for the network.

@@ -1,8 +1,8 @@
 //! Samples of managed checkpoints.
 
 use super::Golden;
-use crate::checkpoints::{CopyPlacement, JobReport, ShardReport};
 use crate::command::{Command, RemoveFiles, SetPolicy};
+use crate::files::versions::{CopyPlacement, JobReport, ShardReport};
 use crate::id::{JobId, NodeId, TenantId, Token};
 use crate::record::nodes::selector::Selector;
 use crate::record::*;

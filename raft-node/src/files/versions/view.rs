@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use proto::v1;
-use statemachine::checkpoints::COPIES;
+use statemachine::files::versions::COPIES;
 use statemachine::record::{CheckpointSet, CheckpointVersion};
 use statemachine::{JobId, State, TaskKey};
 

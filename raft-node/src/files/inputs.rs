@@ -8,15 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::{self, SnapshotPhase};
-use statemachine::checkpoints::COPIES;
+use statemachine::files::versions::COPIES;
 use statemachine::record::{AttemptRow, Job, Task};
 use statemachine::spec::JobInput;
 use statemachine::storage::StateImage;
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 use vocabulary::checkpoint::INPUT_PREFIX;
 
-use super::persist::{last_run, version_with_input};
-use super::placement::{is_in_service, spread};
+use super::versions::persist::{last_run, version_with_input};
+use super::versions::placement::{is_in_service, spread};
 
 /// How long a node that failed to store an input is passed over. A try may have filled its disk.
 const RETRY_DELAY_MS: u64 = 600_000;

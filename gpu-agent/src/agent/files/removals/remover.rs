@@ -9,15 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use proto::v1::FileRemoval;
 use tokio::task::block_in_place;
 
-use super::directories::Directories;
-use super::removals::concerns;
+use super::concerns;
 use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::files::versions::directories::Directories;
 use crate::ipc::record::is_gone;
 use crate::worker::remove::RemovePaths;
 
 /// Clones share their state.
 #[derive(Clone)]
-pub(super) struct Remover {
+pub(in crate::agent::files) struct Remover {
     attempts: Attempts,
     directories: Directories,
     /// The job of each attempt, so that an order does not read all records again.

@@ -24,10 +24,10 @@ use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::data_dir::attempts::Attempts;
-use super::data_dir::trash::Trash;
-use super::launch::accounts::{ACCOUNT, Accounts, Refusal};
-use super::workers::Owner;
+use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::data_dir::trash::Trash;
+use crate::agent::launch::accounts::{ACCOUNT, Accounts, Refusal};
+use crate::agent::workers::Owner;
 use crate::ipc::record::{Failure, is_gone};
 use crate::sys::credentials::Credentials;
 use crate::worker::manifest;

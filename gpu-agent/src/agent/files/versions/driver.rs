@@ -12,11 +12,11 @@ use tokio::task::{JoinSet, block_in_place};
 use vocabulary::checkpoint::is_checkpoint_path;
 
 use super::core::{Action, Core, Key, OperationError, SEAL_RETRY_INTERVAL_MS, is_open, key_of};
-use super::input_copies::{InputAction, InputCopies};
-use super::removals::Removals;
 use super::store::{RETRY_DELAY, Store};
 use super::surplus::Conditions;
 use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::files::inputs::copies::{InputAction, InputCopies};
+use crate::agent::files::removals::Removals;
 use crate::clock::boot_ms;
 
 /// Makes up for lost notifications.

@@ -2,7 +2,6 @@
 //! attempt's work directory at launch. An upload's archive is downloaded once per node.
 
 mod cache;
-pub(super) mod inputs;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -22,21 +21,21 @@ use tokio::sync::oneshot;
 use tokio::task::{block_in_place, spawn_blocking};
 use vocabulary::checkpoint::RESTORE_FAILED;
 
-use super::checkpoints::Checkpoints;
-use super::containers::Containers;
-use super::core::Event;
-use super::core::part::{Container, is_staged};
-use super::data_dir::attempts::Attempts;
-use super::data_dir::trash::Trash;
+use super::inputs::Inputs;
 use super::trees::{TreeError, Trees};
-use super::workers::Owner;
+use super::versions::Checkpoints;
+use crate::agent::containers::Containers;
+use crate::agent::core::Event;
+use crate::agent::core::part::{Container, is_staged};
+use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::data_dir::trash::Trash;
+use crate::agent::workers::Owner;
 use crate::ipc::record::{Failure, is_gone};
 use crate::sys::dir_tree;
 use crate::worker::manifest;
 use crate::worker::transfer::Purpose;
 use crate::worker::unpack::{Limits, Outcome, Unpack};
 use cache::Cache;
-use inputs::Inputs;
 
 /// The extension of a staging directory, which is next to the attempts so that it can be renamed into one.
 const STAGING_EXTENSION: &str = "upload";
@@ -48,7 +47,7 @@ const MAX_UNPACK_TRIES: usize = 3;
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
-pub(super) struct Uploads {
+pub(in crate::agent) struct Uploads {
     cache: Cache,
     attempts: Attempts,
     client: Client,

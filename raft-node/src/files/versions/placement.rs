@@ -3,7 +3,7 @@
 //! A shard needs [`COPIES`] copies. A copy on a drained node protects the shard, but is about to leave, so it is
 //! replaced if a node in service can take it. Once enough copies are on such nodes, the others become surplus.
 
-use statemachine::checkpoints::{COPIES, CopyPlacement, MAX_JOBS_PER_COMMAND};
+use statemachine::files::versions::{COPIES, CopyPlacement, MAX_JOBS_PER_COMMAND};
 use statemachine::nodes::network_domain::Level;
 use statemachine::record::{CheckpointSet, CheckpointVersion, NodeAdmin, Shard};
 use statemachine::{Command, JobId, NodeId, State};
@@ -83,7 +83,7 @@ pub fn next_target(state: &State, set: &CheckpointSet, version: &CheckpointVersi
 }
 
 /// Orders equally good targets, differently for each attempt and source.
-pub(super) fn spread(token: u64, source: NodeId, target: NodeId) -> u64 {
+pub(crate) fn spread(token: u64, source: NodeId, target: NodeId) -> u64 {
     xxhash_rust::xxh3::xxh3_64_with_seed([source.0, target.0].map(u32::to_le_bytes).as_flattened(), token)
 }
 

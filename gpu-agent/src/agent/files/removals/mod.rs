@@ -3,6 +3,8 @@
 //! Nothing of this is stored. A restarted agent receives all recorded orders again, which also completes a deletion that a
 //! crash interrupted. That is harmless, because an order concerns only attempts that are older than itself.
 
+pub(super) mod remover;
+
 use proto::v1::{self, FileRemoval};
 use vocabulary::removal::is_everything;
 

@@ -11,7 +11,7 @@ use super::core::Key;
 use crate::agent::data_dir::retention::DAY_MS;
 
 /// As long as the checkpoint of an unsuccessful job is kept.
-pub(super) const KEEP_MS: u64 = 7 * 24 * 3_600_000;
+pub(in crate::agent::files) const KEEP_MS: u64 = 7 * 24 * 3_600_000;
 /// As many as the cluster keeps of one job.
 pub const MAX_VERSIONS_PER_JOB: usize = 6;
 

@@ -1,10 +1,8 @@
 //! The leader's part in managed checkpoints: it keeps them in step with the nodes, and notifies the agents of changes.
 
-pub mod inputs;
 mod obsolete;
 pub mod persist;
 pub mod placement;
-pub mod removals;
 pub mod scope;
 pub mod sync;
 pub mod view;
@@ -18,8 +16,9 @@ use statemachine::collections::table::Table;
 use statemachine::record::CheckpointSet;
 use statemachine::{Cmd, JobId, NodeId, State};
 
-use super::LeaderContext;
-use super::timer::ACTOR;
+use super::inputs;
+use crate::leader::LeaderContext;
+use crate::leader::timer::ACTOR;
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// Slow scans stretch the interval, to use about a tenth of a core.
@@ -63,7 +62,7 @@ pub fn affected_nodes(before: &Sets, after: &Sets) -> BTreeMap<NodeId, Vec<u64>>
     affected
 }
 
-pub(super) async fn notify_agents(context: Arc<LeaderContext>) {
+pub(crate) async fn notify_agents(context: Arc<LeaderContext>) {
     let (mut applied, mut seen) = (context.replica.applied(), Sets::default());
     let mut repeat = tokio::time::interval(REPEAT_INTERVAL);
     // Each agent is notified when it connects, so the removals of earlier terms need no announcement.
@@ -92,7 +91,7 @@ pub(super) async fn notify_agents(context: Arc<LeaderContext>) {
     }
 }
 
-pub(super) async fn copy_inputs(context: Arc<LeaderContext>) {
+pub(crate) async fn copy_inputs(context: Arc<LeaderContext>) {
     let mut pause = Duration::ZERO;
     loop {
         tokio::time::sleep(pause).await;
@@ -112,7 +111,7 @@ fn plan_inputs(context: &LeaderContext) -> BTreeSet<NodeId> {
     context.inventory().inputs.plan(&state, found)
 }
 
-pub(super) async fn reconcile(context: Arc<LeaderContext>) {
+pub(crate) async fn reconcile(context: Arc<LeaderContext>) {
     let mut pause = RECONCILE_INTERVAL;
     loop {
         tokio::time::sleep(pause).await;

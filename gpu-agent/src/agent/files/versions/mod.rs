@@ -3,11 +3,8 @@
 //! For a job with `--persist`, `watcher` requests the versions.
 
 pub mod core;
-mod directories;
+pub(super) mod directories;
 mod driver;
-pub mod input_copies;
-pub mod removals;
-mod remover;
 mod store;
 pub mod surplus;
 mod watcher;
@@ -24,14 +21,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 
 use self::core::{Core, key_of};
-use super::data_dir::attempts::Attempts;
+use super::inputs::copies::InputCopies;
 use super::trees::{Temporary, TreeError, Trees};
-use super::workers::Owner;
+use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::workers::Owner;
 use crate::worker::manifest::restored_tree_entry;
 use crate::worker::transfer::Strategy;
 use directories::Directories;
 use driver::{Driver, Event, Summary, SyncResult};
-use input_copies::InputCopies;
 use store::{MAX_TRIES, RETRY_DELAY, Store, name_of};
 pub(super) use store::{summary_of, try_sources};
 

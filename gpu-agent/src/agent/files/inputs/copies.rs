@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1;
 
-use super::surplus::{Conditions, KEEP_MS};
+use crate::agent::files::versions::surplus::{Conditions, KEEP_MS};
 
 const MAX_CONCURRENT_PULLS: usize = 2;
 

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::{self, SnapshotPhase};
-use statemachine::checkpoints::{JobReport, MAX_JOBS_PER_COMMAND, ShardReport};
+use statemachine::files::versions::{JobReport, MAX_JOBS_PER_COMMAND, ShardReport};
 use statemachine::record::{CheckpointSet, CheckpointVersion, PartState, Shard, ShardContent, VersionId};
 use statemachine::{Command, JobId, NodeId, State, Token, clip};
 use vocabulary::checkpoint::{is_checkpoint_path, tree_name};
@@ -21,9 +21,9 @@ use vocabulary::checkpoint::{is_checkpoint_path, tree_name};
 use super::obsolete::{is_obsolete, is_superseded};
 use super::persist::{awaits_capture, finished_jobs, trigger_of, trigger_to_proto};
 use super::placement::stalled_shard;
-use super::removals;
 use super::scope::Scope;
 use super::view::replication_warning;
+use crate::files::removals;
 use crate::leader::node_needs::{Inventory, needs};
 
 /// Pulls in one reply, since each costs a signature.

@@ -1,13 +1,15 @@
 //! Copies the results that `--input` names into a staged work directory.
 
+pub mod copies;
+
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use proto::{Client, Error, v1};
 use tonic::Code;
 
-use crate::agent::checkpoints::{summary_of, try_sources};
-use crate::agent::trees::{Temporary, TreeError, Trees};
+use crate::agent::files::trees::{Temporary, TreeError, Trees};
+use crate::agent::files::versions::{summary_of, try_sources};
 use crate::agent::workers::Owner;
 use crate::ipc::record::Failure;
 use crate::worker::transfer::{Layout, Purpose, Strategy};

@@ -30,7 +30,7 @@ const RESERVE: &str = "reserve";
 const RESERVE_BYTES: u64 = 4 << 20;
 
 #[derive(Clone)]
-pub(super) struct Directories {
+pub(in crate::agent::files) struct Directories {
     lists: PathBuf,
     attempts: Attempts,
 }

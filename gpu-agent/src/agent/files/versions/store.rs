@@ -16,12 +16,12 @@ use vocabulary::checkpoint::{INPUT_PREFIX, SEQUENCE_AFTER_EXIT, TREE_PREFIX, siz
 
 use super::core::{Key, Operation, OperationError, key_of};
 use super::directories::Directories;
-use super::removals::voids_input;
-use super::remover::Remover;
 use super::watcher::Watchers;
 use crate::agent::data_dir::attempts::Attempts;
-use crate::agent::trees::{CaptureOrder, Summary, Temporary, TreeError, Trees};
-use crate::agent::uploads::inputs::Inputs;
+use crate::agent::files::inputs::Inputs;
+use crate::agent::files::removals::remover::Remover;
+use crate::agent::files::removals::voids_input;
+use crate::agent::files::trees::{CaptureOrder, Summary, Temporary, TreeError, Trees};
 use crate::agent::workers::Owner;
 use crate::ipc::record::is_gone;
 use crate::worker::transfer::{Layout, Moment, Purpose};

@@ -1,0 +1,7 @@
+//! Jobs' files on this node: what an attempt starts with, the stored versions of its directory, and their removal.
+
+pub mod inputs;
+pub mod removals;
+pub mod trees;
+pub(super) mod uploads;
+pub mod versions;
