@@ -40,3 +40,7 @@ pub fn tree_name(token: u64, sequence: u64, index: u32) -> String {
 
 /// Starts the name of each stored tree that holds a copy of an input.
 pub const INPUT_PREFIX: &str = "input-";
+
+/// A job whose directory persists only by default has no stored version if it ends for good within this time. `apply`
+/// uses it, so changing it requires a new feature level.
+pub const BRIEF_JOB_MS: u64 = 300_000;

@@ -103,6 +103,8 @@ calls! {
     Leader unary cancel_tasks(v1::CancelTasksRequest) -> v1::CancelTasksReply = JobsCancelTasks;
     Leader unary kill_job(v1::KillJobRequest) -> v1::KillJobReply = JobsKillJob;
     Leader unary remove_files(v1::RemoveFilesRequest) -> v1::RemoveFilesReply = JobsRemoveFiles;
+    Leader unary await_removal(v1::AwaitRemovalRequest) -> v1::AwaitRemovalReply = JobsAwaitRemoval;
+    Leader unary pin_files(v1::PinFilesRequest) -> v1::PinFilesReply = JobsPinFiles;
     Leader unary hold_job(v1::SteerJobRequest) -> v1::SteerJobReply = JobsHoldJob;
     Leader unary release_job(v1::SteerJobRequest) -> v1::SteerJobReply = JobsReleaseJob;
     Leader unary requeue_job(v1::SteerJobRequest) -> v1::SteerJobReply = JobsRequeueJob;

@@ -3,5 +3,6 @@
 
 pub mod inputs;
 pub mod removals;
+pub mod retention;
 pub(crate) mod uploads;
 pub mod versions;
