@@ -61,6 +61,12 @@ pub struct Planning {
     pub checkpoints: CheckpointLimits,
     #[serde(with = "Extension::<130>")]
     pub gpu_sharing: GpuSharing,
+    /// How long a job's files and output stay after its end; 0 = not set. See `State::files_keep_ms`.
+    #[serde(with = "Extension::<253>")]
+    pub keep_files_ms: u64,
+    /// The longest retention of its own that an agent had before the policy had one; 0 = none.
+    #[serde(with = "Extension::<254>")]
+    pub agents_keep_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -111,6 +117,8 @@ impl Default for Planning {
             uploads: UploadLimits::default(),
             checkpoints: CheckpointLimits::default(),
             gpu_sharing: GpuSharing::default(),
+            keep_files_ms: 0,
+            agents_keep_ms: 0,
         }
     }
 }

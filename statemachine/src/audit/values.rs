@@ -130,6 +130,8 @@ fn policy(planning: &Planning) -> Values {
         uploads,
         checkpoints,
         gpu_sharing,
+        keep_files_ms: _,
+        agents_keep_ms: _,
     } = planning;
     vec![
         ("order", order.name().to_owned()),
@@ -159,6 +161,7 @@ fn policy(planning: &Planning) -> Values {
         ("checkpoint-size", format!("{}MiB", checkpoints.max_mib)),
         ("checkpoint-quota", format!("{}MiB", checkpoints.quota_mib)),
         ("gpu-sharing", gpu_sharing.name().to_owned()),
+        ("keep-files", span(planning.files_keep_ms())),
     ]
 }
 

@@ -5,6 +5,7 @@
 use super::tenant;
 use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply, SetPolicy};
+use crate::files::retention::{MAX_KEEP_FILES_MS, MIN_KEEP_FILES_MS};
 use crate::record::CheckpointLimits;
 use crate::settings::{Planning, UNLIMITED_LEASE_TTL_MS};
 use crate::spec::MAX_LIMIT_MS;
@@ -54,13 +55,20 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
             quota_mib: set.checkpoint_quota_mib.unwrap_or(now.checkpoints.quota_mib),
         },
         gpu_sharing: set.gpu_sharing.unwrap_or(now.gpu_sharing),
+        keep_files_ms: set.keep_files_ms.unwrap_or(now.keep_files_ms),
+        agents_keep_ms: now.agents_keep_ms.max(set.agents_keep_ms.unwrap_or(0)),
     };
     if let Some(class) =
         set.default_class.as_ref().filter(|class| !class.is_empty() && !state.priorities.contains(class))
     {
         return Err(tenant::unknown_priority(class));
     }
-    let wrong = planning.validation_errors(state.meta.level);
+    let mut wrong = planning.validation_errors(state.meta.level);
+    if let Some(keep_ms) = set.keep_files_ms
+        && !(MIN_KEEP_FILES_MS..=MAX_KEEP_FILES_MS).contains(&keep_ms)
+    {
+        wrong.push(format!("keep_files_ms is {keep_ms}, must be {MIN_KEEP_FILES_MS} to {MAX_KEEP_FILES_MS}"));
+    }
     if !wrong.is_empty() {
         return Err(Rejection::new(Code::InvalidSpec, wrong.join("; ")));
     }

@@ -40,6 +40,11 @@ pub(crate) fn live_job<'a>(state: &'a State, ctx: &Ctx<'_>, id: JobId) -> Result
     }
 }
 
+/// Whom notes and verdicts name as the author of a command.
+pub(crate) fn author_name<'a>(state: &State, actor: &'a str) -> &'a str {
+    if actor.is_empty() && state.meta.level >= 7 { crate::command::LEADER_NAME } else { actor }
+}
+
 /// The leader's own commands have no actor and may change any job.
 fn check_owner(state: &State, ctx: &Ctx<'_>, job: &Job) -> Result<(), Rejection> {
     let owner = state.user_name(job.user);

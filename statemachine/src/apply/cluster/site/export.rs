@@ -54,6 +54,8 @@ pub(super) fn complete_policy(state: &State, set: SetPolicy, base: Planning) -> 
         uploads,
         checkpoints,
         gpu_sharing,
+        keep_files_ms,
+        agents_keep_ms: _,
     } = base;
     let idle = idle_policy(state, idle).updated(set.idle.as_deref());
     SetPolicy {
@@ -78,6 +80,8 @@ pub(super) fn complete_policy(state: &State, set: SetPolicy, base: Planning) -> 
         uploads: Some(set.uploads.map_or(uploads, |change| uploads.updated(change))),
         checkpoint_size_mib: set.checkpoint_size_mib.or(Some(checkpoints.max_mib)),
         checkpoint_quota_mib: set.checkpoint_quota_mib.or(Some(checkpoints.quota_mib)),
+        keep_files_ms: set.keep_files_ms.or(non_default(keep_files_ms)),
+        agents_keep_ms: None,
     }
 }
 

@@ -88,6 +88,8 @@ impl State {
                 defaults.uploads.raise();
             }
             let set = export::complete_policy(&next, set, defaults);
+            // A command cannot say "not set", which is what a file without the key means.
+            next.meta.settings.planning.keep_files_ms = 0;
             policy::set(&mut next, &set).map_err(at(POLICY, ""))?;
         }
         if let Some(defaults) = site.job_defaults.take() {
