@@ -90,6 +90,11 @@ pub const CODES: &[(&str, &str, &str)] = &[
         "shorten the time limit, wait for next month, or ask an operator to raise the budget",
     ),
     (
+        "FILES_QUOTA",
+        "its user's stored files have reached the quota, and it would store more",
+        "delete the files of finished jobs with ares rm JOB, or ask an operator to raise checkpoint-quota",
+    ),
+    (
         "LICENSES_BUSY",
         "too few licenses are free, or they are reserved for a job ahead in the queue",
         "wait, or request fewer",

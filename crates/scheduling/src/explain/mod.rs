@@ -26,6 +26,7 @@ use crate::placement::gang_layout::with_nearest_layouts;
 use crate::placement::reservations;
 use crate::plan::cache::Cache;
 use crate::queue::fair_share::waiting_task;
+use crate::queue::files_quota::FilesQuota;
 use crate::queue::licenses::current_shortage;
 use crate::queue::quota::{PlannedUsage, never_with_any_type};
 use crate::queue::user_limits::{self, UserLimits};
@@ -97,6 +98,7 @@ pub struct Explainer<'a> {
     by_shape: BTreeMap<&'a Shape, Arc<Reason>>,
     budgets: Budgets,
     user_limits: UserLimits,
+    files_quota: FilesQuota,
     /// Caches the tenant limit that blocks a shape on every node.
     limits: BTreeMap<(TenantId, &'a Shape), Option<Arc<Reason>>>,
     /// The forecast of a whole cycle, which knows the planner's own reasons.
@@ -113,6 +115,7 @@ impl<'a> Explainer<'a> {
             by_shape: BTreeMap::new(),
             budgets: Budgets::default(),
             user_limits: UserLimits::default(),
+            files_quota: FilesQuota::new(true),
             limits: BTreeMap::new(),
             forecast: None,
         }
@@ -168,6 +171,9 @@ impl<'a> Explainer<'a> {
         }
         if let Some(shortfall) = self.budgets.shortfall(state, job, shape.gpu_milli().into()) {
             return Some(Arc::new(Reason::Budget(shortfall)));
+        }
+        if let Some(reason) = self.files_quota.hit(state, key, job) {
+            return Some(reason);
         }
         if let Some(reason) = self.user_limits.hit(state, job, shape.gpu_milli().into(), 0) {
             return Some(Arc::new(reason));

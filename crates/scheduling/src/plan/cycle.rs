@@ -22,6 +22,7 @@ use crate::placement::free_resources::PlanNodes;
 use crate::placement::gang_layout::{CycleLayouts, ShapeArena};
 use crate::preemption::victims::PreemptibleLeases;
 use crate::queue::fair_share::{ArrayStarts, Position, waiting_task};
+use crate::queue::files_quota::FilesQuota;
 use crate::queue::licenses::Licenses;
 use crate::queue::quota::PlannedUsage;
 use crate::queue::tenant_queue::Carryover;
@@ -107,6 +108,7 @@ pub(crate) struct Cycle<'a> {
     /// The balances after this plan's placements, preemptions and planned starts.
     pub budgets: Budgets,
     pub user_limits: UserLimits,
+    pub files_quota: FilesQuota,
     pub pools: BTreeMap<Pool, PoolAttempts<'a>>,
     pub availability: GpuAvailability,
     /// Maximum number of planned starts per pool.
@@ -258,6 +260,7 @@ impl<'a> Cycle<'a> {
             licenses: Licenses::default(),
             budgets: Budgets::default(),
             user_limits: UserLimits::default(),
+            files_quota: FilesQuota::new(!limits.in_brief),
             pools: BTreeMap::new(),
             availability: GpuAvailability::default(),
             starts_per_pool: limits.planned_starts.unwrap_or(state.meta.settings.planning.reservations),

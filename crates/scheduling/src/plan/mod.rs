@@ -231,6 +231,9 @@ impl<'a> Cycle<'a> {
         if let Some(shortfall) = self.budgets.shortfall(state, job, shape.gpu_milli().into()) {
             return Some(Arc::new(Reason::Budget(shortfall)));
         }
+        if let Some(reason) = self.files_quota.hit(state, task, job) {
+            return Some(reason);
+        }
         if let Some(reason) = reservations::pending_reason(state, spec) {
             let reason = self.infeasibility_in_reservation(spec, shape).unwrap_or_else(|| Arc::new(reason));
             if reason.ends_with_time() && self.may_plan_start(job, shape) {

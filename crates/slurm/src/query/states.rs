@@ -60,7 +60,7 @@ const OTHERS: [(&str, &str); 13] = [
     ("STOPPED", "ST"),
 ];
 /// Slurm's pending reasons, each with the codes of Ares that it stands for. QUOTA and [`INFEASIBLE`] are apart.
-const REASONS: [(&str, &[&str]); 14] = [
+const REASONS: [(&str, &[&str]); 15] = [
     (
         "Resources",
         &[
@@ -84,6 +84,7 @@ const REASONS: [(&str, &[&str]); 14] = [
     ("ReqNodeNotAvail", &["NODES_OUT", "MAINTENANCE"]),
     ("Licenses", &["LICENSES_BUSY"]),
     ("AssocGrpGRESMinutes", &["BUDGET"]),
+    ("AssociationResourceLimit", &["FILES_QUOTA"]),
     ("Reservation", &["SET_ASIDE", "RESERVATION_AHEAD"]),
     ("ReservationDeleted", &["RESERVATION_GONE"]),
     ("BadConstraints", &["ACCOUNT", "LACKING"]),

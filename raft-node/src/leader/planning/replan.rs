@@ -9,7 +9,7 @@ use statemachine::command::PlacementPart;
 use statemachine::event::Change;
 use statemachine::record::{Alloc, Claim, Devices, GpuShare, Job, Node, Versioned};
 use statemachine::spec::{JobSpec, Shape};
-use statemachine::{NodeId, Revision, State, TaskKey, TenantId};
+use statemachine::{NodeId, Revision, State, TaskKey, TenantId, UserId};
 
 /// The result of a complete cycle. While the nodes stay as it left them, a waiting job can start only if the cycle did
 /// not try its shape, or if it precedes the job of that shape that a planned start blocked. So each new submission
@@ -26,6 +26,8 @@ pub struct SettledPlan {
     waiting: BTreeSet<Shape>,
     /// For shapes that fit only on resources held for another task: each tenant's first blocked job.
     barred: BTreeMap<(TenantId, Shape), FirstBlocked>,
+    /// Users with a job that waits for their stored files to shrink.
+    at_files_quota: BTreeSet<UserId>,
     /// Cluster time at which this expires.
     until_ms: u64,
     seen: Revision,
@@ -101,11 +103,15 @@ impl SettledPlan {
             left.entry(part.node).or_insert(before).take(part);
         }
         let (mut waiting, mut barred) = (BTreeSet::new(), BTreeMap::new());
+        let mut at_files_quota = BTreeSet::new();
         for (task, reason) in &plan.reasons {
             let job = &state.jobs.get(&task.job)?.value;
             match **reason {
                 // The task has room, and yielded it to GPU jobs. The next cycle gives it what they have left.
                 Reason::Soon => return None,
+                Reason::FilesQuota { .. } => {
+                    at_files_quota.insert(job.user);
+                }
                 // Other jobs of this shape may use the excluded nodes.
                 _ if !state.exclusions(task.job, job).is_empty() => {}
                 // Limits say nothing about the shape, and a shorter job may fit before a window.
@@ -132,6 +138,7 @@ impl SettledPlan {
             waiting,
             until_ms: changes_ms.fold(expires_ms, u64::min),
             barred,
+            at_files_quota,
             seen: state.meta.rev,
             policy: state.meta.policy,
         })
@@ -149,6 +156,7 @@ impl SettledPlan {
             || *silent_nodes != self.silent_nodes
             || !state.nodes.is_same(&self.nodes)
             || !state.claims.is_same(&self.claims)
+            || self.at_files_quota.iter().any(|user| state.files_at_quota(state.user_name(*user)).is_none())
             || !self.has_left(&state.allocs)
         {
             return false;

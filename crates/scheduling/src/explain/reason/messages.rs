@@ -169,6 +169,20 @@ impl fmt::Display for Reason {
                 write!(f, "on hold: {} went down while running {job}, so it may be crashing them", nodes.join(", "))
             }
             Reason::Budget(shortfall) => write!(f, "{shortfall}"),
+            Reason::FilesQuota { bytes, quota_mib, largest } => {
+                let size = |bytes: &u64| memory_needed(bytes.div_ceil(1 << 20));
+                write!(
+                    f,
+                    "its user's stored files take {}, and the quota is {}",
+                    size(bytes),
+                    memory_needed(*quota_mib)
+                )?;
+                let jobs: Vec<String> = largest.iter().map(|(job, bytes)| format!("{job} ({})", size(bytes))).collect();
+                if !jobs.is_empty() {
+                    write!(f, "; the largest finished jobs: {}", jobs.join(", "))?;
+                }
+                f.write_str("; ares rm JOB deletes a job's files")
+            }
             Reason::Quota { text, .. } | Reason::Elsewhere { text } | Reason::Lent { text } => f.write_str(text),
             Reason::LicensesBusy { name, needs, all, .. } if needs > all => {
                 write!(f, "needs {needs} of license {name}; the cluster has {all}")

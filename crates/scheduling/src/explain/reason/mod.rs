@@ -190,6 +190,12 @@ pub enum Reason {
         text: String,
     },
     Budget(Box<BudgetShortfall>),
+    /// The user's stored files have reached the quota. `largest` has finished jobs with their bytes.
+    FilesQuota {
+        bytes: u64,
+        quota_mib: u64,
+        largest: Vec<(JobId, u64)>,
+    },
     /// Too few licenses are free, or they are reserved for another job.
     LicensesBusy {
         name: String,
@@ -345,6 +351,7 @@ impl Reason {
             Reason::LostNodes { .. } => "HELD",
             Reason::Quota { .. } => "QUOTA",
             Reason::Budget(_) => "BUDGET",
+            Reason::FilesQuota { .. } => "FILES_QUOTA",
             Reason::LicensesBusy { .. } => "LICENSES_BUSY",
             Reason::Dependency { .. } | Reason::Server { .. } => "DEPENDENCY",
             Reason::BeginTime { .. } => "BEGIN_TIME",

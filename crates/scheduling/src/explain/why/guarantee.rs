@@ -135,6 +135,7 @@ impl<'a> PendingJob<'a> {
             }
             Reason::LicensesBusy { .. } => "jobs are not preempted for licenses".to_owned(),
             Reason::Budget(_) => "the budget also applies to guaranteed GPUs".to_owned(),
+            Reason::FilesQuota { .. } => "the quota for files also applies to guaranteed GPUs".to_owned(),
             Reason::ReservationAhead { .. } => "it waits for its reservation".to_owned(),
             Reason::SetAside { name, .. } => format!("reservation {name} takes precedence over guarantees"),
             _ if self.forecast.reason.is_none() => "too many jobs are ahead of it in the queue".to_owned(),
