@@ -96,9 +96,8 @@ pub struct Args {
     /// with at most 1GiB of GPU memory that run under a system account or on a GPU with a desktop]
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = clap::builder::NonEmptyStringValueParser::new())]
     ignore_gpu_processes: Vec<String>,
-    /// How long to keep a finished attempt's output and directory, at least 1d. If disk space runs low, the oldest are
-    /// deleted early, but never within a day of the job's end
-    #[arg(long, default_value = "30d", value_name = "TIME")]
+    /// Replaced by `ares policy set --keep-files`. Until that is set, the cluster inherits the longest value of its agents
+    #[arg(long, hide = true, default_value = "30d", value_name = "TIME")]
     keep_output: String,
     /// Maximum output to keep per process, such as 10GiB, or `all`; beyond it, only the beginning and end are kept
     /// [default: 10% of the disk, and at most half of the free space per job]
@@ -192,11 +191,11 @@ impl Args {
 
     fn keep_output(&self) -> Result<Duration, Failure> {
         let keep_output = Duration::from_millis(duration_ms("--keep-output", &self.keep_output)?);
-        match keep_output < DAY {
-            true => Err(Failure::usage(format!("--keep-output {} is less than a day", self.keep_output))
-                .advise("use a value such as 7d; output is removed earlier if the disk fills up")),
-            false => Ok(keep_output),
+        if keep_output < DAY {
+            return Err(Failure::usage(format!("--keep-output {} is less than a day", self.keep_output))
+                .advise("remove it, and use ares policy set --keep-files"));
         }
+        Ok(keep_output)
     }
 
     fn output_limit(&self) -> Result<Option<u64>, Failure> {

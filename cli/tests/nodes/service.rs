@@ -195,8 +195,8 @@ fn config_check_validates_an_agent_config_file() {
         crate::harness::run(ares(&["config", "check", &file.display().to_string()]))
     };
     judge("dir = \"/var/lib/ares\"\nkeep-output = \"7d\"\n").ok().shows(&["agent.toml: ares agent takes it"]);
-    judge("dir = \"/var/lib/ares\"\n\nkeep_outptu = \"7d\"\n")
-        .misused(&["agent.toml, line 3, column 1: unknown key \"keep_outptu\". Did you mean keep-output?"]);
+    judge("dir = \"/var/lib/ares\"\n\nkeep_imagse = \"7d\"\n")
+        .misused(&["agent.toml, line 3, column 1: unknown key \"keep_imagse\". Did you mean keep-images?"]);
     judge("dir = \"/var/lib/ares\"\nkeep-output = \"7h\"\n").refused(2, &["--keep-output 7h is less than a day"]);
     let all = [
         "line 1, column 1: --run-as nobodyy: no such user",

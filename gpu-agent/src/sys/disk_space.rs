@@ -13,9 +13,9 @@ const GIB: u64 = 1 << 30;
 /// A bound: this many percent of the disk, but at most this many bytes.
 type Threshold = (u64, u64);
 
-/// Old output is removed until this much is free.
+/// Caches are emptied until this much is free.
 const GC_TARGET: Threshold = (12, 24 * GIB);
-/// Below this the disk is short, and old output is removed.
+/// Below this the disk is short, and caches and second copies go.
 const GC_TRIGGER: Threshold = (10, 20 * GIB);
 /// Below this the machine takes no new work, until twice as much is free.
 const FULL: Threshold = (3, GIB);
@@ -82,9 +82,13 @@ impl DiskSpace {
         }
     }
 
-    /// Inodes to free if the disk is short of them.
-    pub fn inodes_to_free(&self) -> u64 {
-        if self.lacks_files(GC_TRIGGER.0) { self.files / 100 * GC_TARGET.0 - self.free_files } else { 0 }
+    /// The bytes or inodes that must become free to end this shortage.
+    pub fn deficit(&self, shortage: Shortage) -> u64 {
+        let (percent, most) = FULL;
+        match shortage {
+            Shortage::Room => self.missing((2 * percent, 2 * most)),
+            Shortage::Inodes => (self.files / 100 * 2 * percent).saturating_sub(self.free_files),
+        }
     }
 
     /// The shortage that blocks new work, if any. `before` is the previous result, for hysteresis.

@@ -35,7 +35,8 @@ tests![
     scripts_run_from_a_noexec_mount,
     a_job_does_not_start_where_its_mount_is_gone_or_read_only,
     output_is_synced_before_the_result_is_reported,
-    an_inode_shortage_evicts_old_attempts_at_once,
+    a_full_disk_removes_nothing_before_its_date,
+    the_clusters_retention_frees_a_disk_without_inodes,
     an_attempt_without_output_is_packed_into_one_inode,
 ];
 
@@ -262,6 +263,7 @@ async fn inode_exhaustion_is_reported_as_a_full_disk() {
     });
     let reason = health_report.await.reason;
     assert!(reason.starts_with("DISK_FULL") && reason.contains("inodes") && reason.contains("df -i"), "{reason}");
+    leader.until("the job is blamed", |state| (state.disk_filler == 309).then_some(())).await;
 }
 
 async fn a_jobs_log_is_capped_so_that_it_cannot_fill_the_disk() {
@@ -393,10 +395,23 @@ async fn run_two_days_ago(site: &mut TestNode, leader: &Leader, scripts: &[(u64,
     }
 }
 
-async fn an_inode_shortage_evicts_old_attempts_at_once() {
-    let Some(small) = SmallDisk::with("size=64m,nr_inodes=600", "an_inode_shortage_evicts_old_attempts_at_once") else {
-        return;
-    };
+async fn a_full_disk_removes_nothing_before_its_date() {
+    let Some(small) = SmallDisk::mount("a_full_disk_removes_nothing_before_its_date") else { return };
+    let leader = Leader::start().await;
+    let mut site = TestNode::new("n1").within(small.0.path());
+    run_two_days_ago(&mut site, &leader, &[(355, "head -c 2000000 /dev/zero >model")]).await;
+    let mut filler = File::create(small.0.path().join("filler")).unwrap();
+    std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
+    site.start(&leader.addr);
+    let advice = format!("ares rm {}", lease(355).job_id);
+    leader.until("the job is named", |state| state.unfit.ends_with(&advice).then_some(())).await;
+    assert!(Attempts::open(site.dir.path()).unwrap().work(355).join("model").exists());
+    assert_eq!(leader.state().disk_filler, 0);
+}
+
+async fn the_clusters_retention_frees_a_disk_without_inodes() {
+    let small = SmallDisk::with("size=64m,nr_inodes=600", "the_clusters_retention_frees_a_disk_without_inodes");
+    let Some(small) = small else { return };
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1").within(small.0.path());
     let scripts: Vec<(u64, &str)> = (361..=372).map(|token| (token, "echo done")).collect();
@@ -409,12 +424,14 @@ async fn an_inode_shortage_evicts_old_attempts_at_once() {
     for number in 0..free() {
         File::create(small.0.path().join(number.to_string())).unwrap();
     }
+    leader.state().keep_files_ms = DAY_MS;
+    leader.state().pinned = vec![lease(372).job_id];
     site.start(&leader.addr);
     until("a tenth of the inodes is free", || free() >= 60).await;
     let attempts = Attempts::open(site.dir.path()).unwrap();
     until("the removal is noted", || attempts.removed(361).is_some()).await;
     assert_eq!(attempts.removed(361), attempts.removed(364), "they went in one round");
-    assert_eq!(attempts.removed(372), None, "no more than necessary");
+    assert_eq!(attempts.removed(372), None, "its job's date has not come");
 }
 
 async fn an_attempt_without_output_is_packed_into_one_inode() {
@@ -422,15 +439,11 @@ async fn an_attempt_without_output_is_packed_into_one_inode() {
     let mut site = TestNode::new("n1");
     let scripts = [(381, "echo done"), (382, "touch model"), (383, "true"), (384, "exit 3")];
     run_two_days_ago(&mut site, &leader, &scripts).await;
-    // An agent that cannot trust its clock removes nothing, even if the host's disk is nearly full.
-    std::fs::remove_file(site.dir.path().join("clock")).unwrap();
     let attempts = Attempts::open(site.dir.path()).unwrap();
-    // Each test has a process of its own.
-    std::env::set_current_dir(attempts.work(383)).unwrap();
     site.start(&leader.addr);
     leader.registered(2).await;
-    until("the empty attempt is packed", || !attempts.dir(384).exists()).await;
-    assert_eq!(scripts.map(|(token, _)| attempts.is_packed(token)), [false, false, false, true]);
+    until("the empty attempts are packed", || !attempts.dir(383).exists() && !attempts.dir(384).exists()).await;
+    assert_eq!(scripts.map(|(token, _)| attempts.is_packed(token)), [false, false, true, true]);
 
     site.kill_agent();
     site.start(&leader.addr);

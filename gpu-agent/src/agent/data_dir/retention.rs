@@ -1,16 +1,14 @@
 //! Decides which output of ended attempts is removed, and when. Pure: times are ms since 1970.
 //!
-//! Output stays until it reaches its age. It goes earlier only if the disk is short, and never within a day after its
-//! job's end. The output of a job's earlier attempts stays for as long as the job runs here, since it may hold a
-//! checkpoint. Nothing is removed by a clock that may have jumped: see [`ClockStability`].
+//! Nothing goes before its date, however full the disk is. The output of a job's earlier attempts stays for as long as
+//! the job runs here, since it may hold a checkpoint. Nothing is removed by a clock that may have jumped: see
+//! [`ClockStability`]. The leader has the last word: see [`super::pins`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::sys::dir_tree::Usage;
-
-/// The output of an ended job stays for at least this long, even on a short disk.
+/// The shortest retention that a cluster can have.
 pub const DAY_MS: u64 = 24 * 3_600 * 1_000;
 /// A wall clock that differs by more than this from the machine's own count of time has jumped.
 const MAX_CLOCK_JUMP_MS: u64 = 3_600 * 1_000;
@@ -22,8 +20,6 @@ const MAX_DOWNTIME_MS: u64 = 7 * DAY_MS;
 pub struct EndedAttempt {
     pub job_id: u64,
     pub ended_ms: u64,
-    /// Bytes on disk; `None` = not counted yet.
-    pub bytes: Option<u64>,
 }
 
 /// Why the output of an attempt was removed.
@@ -31,6 +27,7 @@ pub struct EndedAttempt {
 #[serde(rename_all = "snake_case")]
 pub enum RemovalReason {
     Age,
+    /// Only in the notes of earlier releases.
     Disk,
 }
 
@@ -38,36 +35,6 @@ pub enum RemovalReason {
 pub fn expired(old: &BTreeMap<u64, EndedAttempt>, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
     let over = |old: &EndedAttempt| old.ended_ms.saturating_add(keep_ms) <= now && !running.contains(&old.job_id);
     old.iter().filter(|(_, old)| over(old)).map(|(token, _)| *token).collect()
-}
-
-/// Attempts whose output may go because the disk is short, in order of removal: by the day of the attempt's end, and
-/// the largest of a day first. All attempts of a job are safe until a day after its last one ended here.
-pub fn evictable(old: &BTreeMap<u64, EndedAttempt>, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
-    let mut ends: BTreeMap<u64, u64> = BTreeMap::new();
-    for old in old.values() {
-        let end = ends.entry(old.job_id).or_default();
-        *end = old.ended_ms.max(*end);
-    }
-    let stays = keep_ms.min(DAY_MS);
-    let mut spare: Vec<(u64, &EndedAttempt)> = old
-        .iter()
-        .filter(|(_, old)| ends[&old.job_id].saturating_add(stays) <= now && !running.contains(&old.job_id))
-        .map(|(token, old)| (*token, old))
-        .collect();
-    spare.sort_by_key(|(token, old)| (old.ended_ms / DAY_MS, std::cmp::Reverse(old.bytes), *token));
-    spare.into_iter().map(|(token, _)| token).collect()
-}
-
-/// The first candidates that together hold what is `missing`. One of unknown size may hold all of it, so it is the last.
-pub fn select_evictions(mut candidates: Vec<u64>, mut missing: Usage, size: impl Fn(u64) -> Option<Usage>) -> Vec<u64> {
-    candidates.retain(|token| {
-        let is_needed = missing.bytes > 0 || missing.inodes > 0;
-        if is_needed {
-            missing = missing.saturating_sub(size(*token).unwrap_or(missing));
-        }
-        is_needed
-    });
-    candidates
 }
 
 /// How long the wall clock has agreed with the machine's own count of time. If it jumps, through an empty battery or a
@@ -102,43 +69,17 @@ impl ClockStability {
 mod tests {
     use super::*;
 
-    fn old(job_id: u64, day: u64, bytes: u64) -> EndedAttempt {
-        EndedAttempt { job_id, ended_ms: day * DAY_MS, bytes: Some(bytes) }
+    fn old(job_id: u64, day: u64) -> EndedAttempt {
+        EndedAttempt { job_id, ended_ms: day * DAY_MS }
     }
 
     #[test]
     fn output_expires_after_the_retention_period() {
-        let all = BTreeMap::from([(1, old(1, 10, 5)), (2, old(2, 11, 5))]);
+        let all = BTreeMap::from([(1, old(1, 10)), (2, old(2, 11))]);
         let none = BTreeSet::new();
         assert_eq!(expired(&all, &none, 40 * DAY_MS - 1, 30 * DAY_MS), Vec::<u64>::new());
         assert_eq!(expired(&all, &none, 40 * DAY_MS, 30 * DAY_MS), vec![1]);
         assert_eq!(expired(&all, &BTreeSet::from([1]), 50 * DAY_MS, 30 * DAY_MS), vec![2]);
-    }
-
-    #[test]
-    fn output_older_than_a_day_is_evicted_oldest_first_then_largest_first() {
-        let all = BTreeMap::from([
-            (1, old(1, 11, 900)),
-            (2, old(2, 10, 5)),
-            (3, old(3, 10, 70)),
-            (4, old(4, 20, 10_000)),
-            // The job's next attempt has just ended.
-            (5, old(6, 2, 10_000)),
-            (6, old(6, 20, 1)),
-        ]);
-        let none = BTreeSet::new();
-        assert_eq!(evictable(&all, &none, 21 * DAY_MS - 1, 30 * DAY_MS), vec![3, 2, 1]);
-        assert_eq!(evictable(&all, &none, 21 * DAY_MS, 30 * DAY_MS), vec![5, 3, 2, 1, 4, 6]);
-        assert_eq!(evictable(&all, &BTreeSet::from([3, 6]), 21 * DAY_MS, 30 * DAY_MS), vec![2, 1, 4]);
-    }
-
-    #[test]
-    fn eviction_stops_at_its_target_or_at_an_unknown_size() {
-        let size = |token| (token != 3).then_some(Usage { bytes: 10, inodes: 1 });
-        for (bytes, inodes, expected) in [(0, 0, vec![]), (10, 0, vec![1]), (1, 2, vec![1, 2]), (99, 0, vec![1, 2, 3])]
-        {
-            assert_eq!(select_evictions(vec![1, 2, 3, 4], Usage { bytes, inodes }, size), expected);
-        }
     }
 
     #[test]

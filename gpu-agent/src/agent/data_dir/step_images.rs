@@ -57,11 +57,6 @@ impl ImageEviction {
         self.next_run = Instant::now();
     }
 
-    /// As of the last poll.
-    pub fn is_idle(&self) -> bool {
-        self.running.is_empty()
-    }
-
     /// Starts a worker for each cache that has images, if that is due or the disk is low.
     pub fn poll(&mut self, attempts: &Attempts, runtime: &Handle) {
         self.running.retain(|_, task| !task.is_finished());

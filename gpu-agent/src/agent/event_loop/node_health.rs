@@ -182,11 +182,9 @@ impl Agent {
             ));
         }
         if let Some(lack) = self.disk.shortage() {
-            let then = match (lack, self.disk.holder()) {
-                (Shortage::Inodes, _) => "files there are deleted".to_owned(),
-                (Shortage::Room, holder) if holder.is_empty() => "there is room".to_owned(),
-                (Shortage::Room, holder) => format!("there is room: {holder}"),
-            };
+            let holder = self.disk.holder();
+            let then = if lack == Shortage::Inodes { "files there are deleted" } else { "there is room" };
+            let then = if holder.is_empty() { then.to_owned() } else { format!("{then}: {holder}") };
             let disk = "the disk with the directory of its agent";
             return Some((facts::DISK_FULL, format!("{disk} {}, and jobs start once {then}", lack.description())));
         }
@@ -230,7 +228,9 @@ impl Agent {
         let Some(facts) = self.core.serves().then(|| self.health.next(epoch, boot_ms())).flatten() else { return };
         let TransientState { unfit, troubles: gpus } = self.health.passing.clone();
         let unfit = unfit.map_or("OK".to_owned(), |(word, why)| format!("{word}: {why}"));
-        let report = v1::ReportHealthRequest { node_id, epoch, facts, unfit, troubles: Some(v1::GpuTroubles { gpus }) };
+        let troubles = Some(v1::GpuTroubles { gpus });
+        let disk_filler = self.disk.filler().unwrap_or(0);
+        let report = v1::ReportHealthRequest { node_id, epoch, facts, unfit, troubles, disk_filler };
         let (client, ended, troubles) = (self.client.clone(), self.senders.health.clone(), self.troubles.clone());
         tokio::spawn(async move {
             let reply = match client.report_health(report).await {
