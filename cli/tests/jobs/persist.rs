@@ -85,34 +85,52 @@ fn a_persistent_directory_has_one_path_on_every_node_and_in_every_resubmission()
     let job = cluster
         .submit(&["--persist=out", "--nodelist=n1,n2", "--retries=0"], &SCRIPT.replace("$ARES_RESTORE_FROM", "out"));
     cluster.until_state(&job, "SUCCEEDED");
-    if !cluster.ares(&["logs", &job]).ok().out.contains("in /run/ares/work end") {
+    let logs = cluster.ares(&["logs", &job]).ok().out;
+    let Some(root) = logs.split_whitespace().find(|word| word.starts_with("/var/lib/ares/work/")) else {
         let nodes = cluster.json(&["nodes"]).to_string();
-        assert!(!rustix::process::geteuid().is_root() || !nodes.contains("pidns"), "{nodes}");
+        assert!(!rustix::process::geteuid().is_root() || !nodes.contains("pidns"), "{logs}");
         return skipped("one path for a persistent directory: needs root and namespaces");
-    }
+    };
     let other = if cluster.job(&job).attempts[0].nodes[0] == "n1" { "n2" } else { "n1" };
-    let check = r#"[ "$ARES_RESTORE_FROM" = /run/ares/work/out ] && [ $(readlink out/link) = $PWD/out/paths ] && "#;
+    let check = format!(r#"[ "$ARES_RESTORE_FROM" = {root}/out ] && [ $(readlink out/link) = $PWD/out/paths ] && "#);
     let script = format!("{check}{{ {SCRIPT}; }}");
     let again = cluster.ares(&["resubmit", &job, "--resume", "--nodelist", other, "--", "sh", "-c", &script]).ok().out;
     cluster.until_state(again.trim(), "SUCCEEDED");
-    cluster.ares(&["logs", again.trim()]).ok().shows(&["in /run/ares/work /run/ares/work end"]);
+    cluster.ares(&["logs", again.trim()]).ok().shows(&[&format!("in {root} {root} end")]);
 
-    cluster.ares(&["fetch", again.trim(), "/run/ares/work/out/paths"]).ok();
+    for path in [&format!("{root}/out/paths"), "out/link", "out/other"] {
+        cluster.ares(&["fetch", again.trim(), path]).ok();
+    }
+    cluster.until("the directory has left its place", |_| std::fs::symlink_metadata(root).is_err());
     let reader =
         cluster.submit(&["--retries=0", "--input", &format!("{}:out", again.trim())], "cmp out/link out/other");
     cluster.until_state(&reader, "SUCCEEDED");
 }
 
+/// Caches go by path. The nodes share a machine, so one of the gang's needs a mount.
 #[test]
-fn a_node_without_namespaces_says_that_a_resumed_job_has_another_path() {
+fn each_job_has_a_path_of_its_own_where_each_node_has_its_own_files() {
+    const SCRIPT: &str = r#"set -e; mkdir "$PWD/mine"; [ "$ARES_ATTEMPT_DIR/work" -ef . ]; echo "in $(pwd -P)""#;
+    let cluster = cluster_of(&["n1", "n2"]);
+    let paths = ["--nodes=1", "--nodes=2"].map(|nodes| {
+        let job = cluster.submit(&["--persist=.", "--retries=0", nodes], SCRIPT);
+        cluster.until_state(&job, "SUCCEEDED");
+        cluster.ares(&["logs", &job, "--rank", "0"]).ok().out
+    });
+    assert_ne!(paths[0], paths[1]);
+}
+
+#[test]
+fn a_job_keeps_its_path_on_a_node_without_namespaces() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &["--containment", "weak"]);
     cluster.until_ready(1);
-    let script =
-        r#"pwd -P >>paths; [ $ARES_ATTEMPT = 2 ] && [ "$(uniq paths)" = "$(realpath "$ARES_ATTEMPT_DIR/work")" ]"#;
+    let script = r#"pwd -P | tee -a paths; [ $ARES_ATTEMPT = 2 ] && [ "$(uniq paths)" = "$(realpath "$ARES_ATTEMPT_DIR/work")" ]"#;
     let job = cluster.submit(&["--persist=.", "--retries=1", "--retry-initial=1ms"], script);
     cluster.until_state(&job, "SUCCEEDED");
-    cluster.ares(&["logs", &job]).ok().shows(&["instead of /run/ares/work"]);
+    let logs = cluster.ares(&["logs", &job]).ok().out;
+    let has_usual_path = logs.lines().any(|line| line.starts_with("/var/lib/ares/work/"));
+    assert_eq!(logs.contains("instead of /var/lib/ares/work/"), !has_usual_path, "{logs}");
 }
 
 /// In the second attempt, both nodes start with all files of the first.

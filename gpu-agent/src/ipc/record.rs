@@ -93,9 +93,11 @@ pub struct Spec {
     /// The attempt's own directory, as the rank sees it.
     #[serde(default)]
     pub own_dir: PathBuf,
-    /// The node's path of that directory, if the shim is to mount it at `job_runtime::work_mount::PATH`.
+    /// The node's path of that directory, if the shim is to mount it at `own_dir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mounted_work: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub read_only_inputs: Vec<InputMount>,
     /// This machine's name.
     #[serde(default)]
     pub node: String,
@@ -140,6 +142,14 @@ pub struct Spec {
     pub stall_pattern: String,
     #[serde(default)]
     pub attached: Attachments,
+}
+
+/// A directory or file of the node, to be mounted read-only in the attempt's own directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InputMount {
+    pub source: PathBuf,
+    /// Relative to that directory.
+    pub path: PathBuf,
 }
 
 /// A container that a runtime has created. An idle holder process keeps its file system alive until the attempt ends.
@@ -202,6 +212,9 @@ pub struct Limits {
     pub must_close: bool,
     /// The cgroups that enforce these limits and the CPU set, where the node supports them.
     pub groups: Vec<Group>,
+    /// The cgroup (v2) in which the rank can be frozen. Unless it is one of the rank's own, the first freeze creates it.
+    #[serde(default)]
+    pub freezer: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -684,6 +697,7 @@ mod tests {
             needs_environment: true,
             own_dir: PathBuf::new(),
             mounted_work: Some("/w".into()),
+            read_only_inputs: vec![InputMount { source: "/c".into(), path: "data".into() }],
             node: String::new(),
             tells: false,
             start_notice: String::new(),

@@ -312,6 +312,9 @@ pub fn fault(body: &v1::JobBody) -> Option<String> {
     if !body.cwd.is_empty() && !body.cwd.starts_with('/') {
         return Some(format!("cwd: {:?} is not an absolute path", body.cwd));
     }
+    if !body.run.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter)) {
+        return Some(format!("run: {:?} is not a valid name", body.run));
+    }
     let bad =
         |(name, value): &(&String, &String)| name.is_empty() || name.contains(['=', '\0']) || value.contains('\0');
     let names = body.env.iter().find(bad);

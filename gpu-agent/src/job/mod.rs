@@ -6,6 +6,7 @@ pub(crate) mod ares_on_path;
 pub mod attachments;
 pub mod environment;
 pub mod exec_diagnosis;
+pub(crate) mod other_dirs;
 pub(crate) mod recorded_checkpoint;
 pub(crate) mod rocm;
 pub(crate) mod self_contained;

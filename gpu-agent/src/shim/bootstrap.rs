@@ -9,7 +9,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::Timespec;
 
 use super::isolation::enter_container::Container;
-use super::isolation::{cgroup_limits, containment, keyring, pid_range, private_tmp};
+use super::isolation::{cgroup_limits, containment, keyring, pid_range, private_tmp, work_mount};
 use super::supervisor::Shim;
 use crate::clock::wall_ms;
 use crate::ipc::record::{self, ExitRecord, Outcome, Pid, Spec};
@@ -73,6 +73,14 @@ pub(super) fn node_fault(what: &str, error: &io::Error) -> Outcome {
     Outcome::LaunchFailed { node_fault: true, in_vain: false, why: format!("{what}: {error}") }
 }
 
+/// A user who changes the files of an input must not take the node out of service.
+pub(super) fn setup_failure(error: &io::Error) -> Outcome {
+    if work_mount::is_replaced_input(error) {
+        return Outcome::LaunchFailed { node_fault: false, in_vain: false, why: error.to_string() };
+    }
+    node_fault("shim", error)
+}
+
 pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
     ExitRecord { outcome, wall_ms: wall_ms(), left: Vec::new() }.write(dir)
 }
@@ -83,7 +91,7 @@ pub(super) fn supervise(rank: RankLaunch, ready_writer: OwnedFd, proc: &Path) ->
     let RankLaunch { dir, lock: _lock, spec, input, container } = rank;
     let prepared = Pid::current(proc).and_then(|me| {
         me.write(&dir, &cgroup_limits::paths(&spec.limits, &spec.cpus))?;
-        containment::init_supervisor(&spec.containment, spec.mounted_work.as_deref())?;
+        containment::init_supervisor(&spec)?;
         let is_init = containment::is_init(getpid());
         if is_init {
             private_tmp::attach(&spec)?;
@@ -94,6 +102,6 @@ pub(super) fn supervise(rank: RankLaunch, ready_writer: OwnedFd, proc: &Path) ->
     });
     match prepared {
         Ok((shim, _pids)) => shim.run(),
-        Err(error) => record(&dir, node_fault("shim", &error)),
+        Err(error) => record(&dir, setup_failure(&error)),
     }
 }

@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, setsid};
 
-use super::bootstrap::{RankLaunch, node_fault, record as write_record, supervise, wait_until_ready};
+use super::bootstrap::{RankLaunch, node_fault, record as write_record, setup_failure, supervise, wait_until_ready};
 use super::isolation::enter_container::Container;
 use super::isolation::{containment, pid_range, private_tmp};
 use crate::ipc::record::{self, Spec};
@@ -78,14 +78,14 @@ fn init(orders: Vec<RankLaunch>, ready_writer: OwnedFd) -> io::Result<()> {
     let Some(first) = orders.first() else { return Ok(()) };
     let prepared = record::Pid::current(Path::new("/proc")).and_then(|me| {
         me.write_as(first.dir.parent().unwrap_or(&first.dir), record::INIT)?;
-        containment::init_supervisor(&first.spec.containment, first.spec.mounted_work.as_deref())?;
+        containment::init_supervisor(&first.spec)?;
         let pids = pid_range::assign(me.number);
         private_tmp::attach(&first.spec)?;
         Ok(pids)
     });
     let _pids = match prepared {
         Ok(pids) => pids,
-        Err(error) => return orders.iter().try_for_each(|order| write_record(&order.dir, node_fault("shim", &error))),
+        Err(error) => return orders.iter().try_for_each(|order| write_record(&order.dir, setup_failure(&error))),
     };
     let mut shims = BTreeSet::new();
     let mut orders = orders.into_iter();

@@ -21,8 +21,7 @@ use super::file_map::FileMap;
 use super::manifest::{Manifest, SEALED_FILE};
 use super::transfer::{INDEX_FILE, is_reserved, unchanged_files};
 use super::work_dir::{Entry, PERMISSIONS, WorkDir};
-use super::{Channel, Class, Operation, remove};
-use crate::sys::dir_tree;
+use super::{Channel, Class, Operation, remove, work_place};
 
 /// Largest piece of a file in one message.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
@@ -35,6 +34,8 @@ type Pieces<'a> = &'a mut dyn FnMut(FilePiece) -> io::Result<()>;
 #[derive(Serialize, Deserialize)]
 pub struct Fetch {
     pub work: PathBuf,
+    /// The absolute paths by which the job knows `work`.
+    pub aliases: Vec<PathBuf>,
     /// Empty if `work` is a stored shard.
     pub manifest: PathBuf,
     /// Relative to `work`.
@@ -68,7 +69,7 @@ impl Operation for Fetch {
     fn open(&self) -> io::Result<Self::Handles> {
         let open = |path: &Path| Manifest::open(path).or_else(|_| Manifest::open(&path.with_file_name(SEALED_FILE)));
         let manifest = (!self.is_shard()).then(|| open(&self.manifest).ok()).flatten();
-        Ok((dir_tree::open_dir(&self.work)?, manifest))
+        Ok((work_place::open(&self.work)?, manifest))
     }
 
     fn run(self, (root, manifest): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
@@ -76,7 +77,7 @@ impl Operation for Fetch {
         if self.only_checks_path {
             return Ok(remove::find(&root, &path)?.map(drop).ok_or_else(|| not_found(&path)));
         }
-        let below = WorkDir::results(root, manifest);
+        let below = WorkDir::results(root, manifest).with_aliases(self.aliases.clone());
         let unchanged = if self.list && self.is_shard() { unchanged_files(&below) } else { Default::default() };
         Ok(send(&below, (path, &self.removed_paths), self.list, self.accepts_holes, &mut |mut piece| {
             piece.file.iter_mut().for_each(|file| file.restored |= unchanged.contains(&file.path));
@@ -237,6 +238,32 @@ mod tests {
         let (files, left_out) = listed(&below);
         assert_eq!(files, ["newest", "out/model"]);
         assert_eq!(left_out, ["absolute", "loop", "up"], "links are not left out silently");
+    }
+
+    #[test]
+    fn absolute_links_are_followed_only_into_the_directory_itself() {
+        let top = tempfile::tempdir().unwrap();
+        let work = top.path().join("work");
+        std::fs::create_dir_all(work.join("out/step")).unwrap();
+        std::fs::write(work.join("out/step/model"), "m").unwrap();
+        std::fs::write(top.path().join("part"), "secret").unwrap();
+        for (link, target) in [
+            ("out/last", "/seen/out/step"),
+            ("best", "/other/name/out/last/model"),
+            ("relative", "best"),
+            ("up", "/seen/../part"),
+            ("circle", "/seen/circle"),
+            ("sibling", "/seen2/out/step/model"),
+        ] {
+            symlink(target, work.join(link)).unwrap();
+        }
+        let aliases = vec!["/seen".into(), "/other/name".into()];
+        let below = WorkDir::results(File::open(&work).unwrap(), None).with_aliases(aliases);
+        let (files, left_out) = listed(&below);
+        assert_eq!(files, ["best", "out/step/model", "relative"]);
+        assert_eq!(left_out, ["circle", "out/last", "sibling", "up"]);
+        let walked: Vec<_> = below.walk(Path::new("out/last")).map(|(path, _, entry)| (path, entry.is_ok())).collect();
+        assert_eq!(walked, [("out/last".into(), true), ("out/last/model".into(), true)]);
     }
 
     #[test]

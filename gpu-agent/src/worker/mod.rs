@@ -19,6 +19,7 @@ pub mod transfer;
 pub mod tree;
 pub mod unpack;
 mod work_dir;
+pub mod work_place;
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::AsFd;
@@ -147,6 +148,15 @@ impl Channel {
     /// Sends up to [`MAX_FRAME_BYTES`]. Blocks while the agent does not read.
     pub fn send(&mut self, data: &[u8]) -> io::Result<()> {
         self.write_frame(DATA_FRAME, data)
+    }
+
+    /// Sends one byte as a frame, and waits for the agent's yes or no.
+    pub fn ask(&mut self, question: u8) -> io::Result<bool> {
+        self.send(&[question])?;
+        self.output.flush()?;
+        let mut response = [0];
+        self.input.read_exact(&mut response)?;
+        Ok(response != [0])
     }
 
     fn write_frame(&mut self, tag: u8, payload: &[u8]) -> io::Result<()> {

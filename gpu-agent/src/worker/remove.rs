@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::{AtFlags, OFlags, fstat, statat};
+use rustix::fs::{AtFlags, OFlags, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use vocabulary::removal::is_everything;
@@ -18,8 +18,6 @@ use crate::sys::dir_tree;
 pub struct RemovePaths {
     pub dir: PathBuf,
     pub paths: Vec<String>,
-    /// Fails with `ESTALE` unless `dir` has this inode. A job's next attempt may have taken over its path.
-    pub inode: Option<u64>,
 }
 
 impl Operation for RemovePaths {
@@ -29,11 +27,7 @@ impl Operation for RemovePaths {
     type Output = ();
 
     fn open(&self) -> io::Result<Self::Handles> {
-        let dir = dir_tree::open_dir(&self.dir)?;
-        match self.inode {
-            Some(inode) if fstat(&dir)?.st_ino != inode => Err(Errno::STALE.into()),
-            _ => Ok(dir),
-        }
+        dir_tree::open_dir(&self.dir)
     }
 
     fn run(self, dir: Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
@@ -92,7 +86,7 @@ pub(super) fn find<'a>(root: &OwnedFd, path: &'a Path) -> io::Result<Option<(Own
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::{MetadataExt, symlink};
+    use std::os::unix::fs::symlink;
 
     use super::*;
 
@@ -133,13 +127,5 @@ mod tests {
             assert_eq!(gone, deleted, "{path}");
             assert!(work.is_dir() && top.path().join("outside/file").exists(), "{path}");
         }
-    }
-
-    #[test]
-    fn a_directory_that_has_replaced_the_expected_one_is_not_opened() {
-        let top = directories();
-        let (dir, inode) = (top.path().join("work"), fs::metadata(top.path().join("outside")).unwrap().ino());
-        let error = RemovePaths { dir, paths: vec![".".into()], inode: Some(inode) }.open().unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::StaleNetworkFileHandle);
     }
 }

@@ -5,8 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{OFlags, fstat, renameat, syncfs};
-use rustix::io::Errno;
+use rustix::fs::{OFlags, renameat, syncfs};
 use serde::{Deserialize, Serialize};
 
 use super::disposable::{DELETING, Disposable};
@@ -23,9 +22,8 @@ pub struct Seal {
     pub dir: PathBuf,
     /// Nothing is deleted unless this exists.
     pub manifest: Option<PathBuf>,
-    /// Fails with `ESTALE` if `dir` has another. A job's next attempt may take the path of its persistent directory while
-    /// the worker waits for its turn.
-    pub inode: Option<u64>,
+    /// The absolute paths by which the job knew `dir`.
+    pub aliases: Vec<PathBuf>,
 }
 
 impl Operation for Seal {
@@ -39,9 +37,6 @@ impl Operation for Seal {
     fn open(&self) -> io::Result<Self::Handles> {
         let manifest = self.manifest.as_ref().and_then(|path| Manifest::open(path).ok());
         let dir = dir_tree::open_dir(&self.dir)?;
-        if self.inode.is_some_and(|inode| fstat(&dir).is_ok_and(|stat| stat.st_ino != inode)) {
-            return Err(Errno::STALE.into());
-        }
         Ok((dir, File::open(self.dir.parent().unwrap_or(&self.dir))?, manifest))
     }
 
@@ -49,7 +44,7 @@ impl Operation for Seal {
         let mut keeps_manifest = false;
         if let Some(manifest) = manifest {
             delete_disposable(&WorkDir::results(dir.try_clone()?, None));
-            let work = WorkDir::results(dir.try_clone()?, Some(manifest.try_clone()?));
+            let work = WorkDir::results(dir.try_clone()?, Some(manifest.try_clone()?)).with_aliases(self.aliases);
             // Files that stay only cost space.
             let _ = prune(&work, &self.dir);
             keeps_manifest = work.manifest().is_some_and(Manifest::has_restored);
@@ -68,15 +63,13 @@ impl Operation for Seal {
 fn prune(work: &WorkDir, dir: &Path) -> io::Result<()> {
     let (Some(manifest), root) = (work.manifest(), dir.canonicalize()?) else { return Ok(()) };
     for (path, _, entry) in work.walk(Path::new("")) {
-        // Resolving a link to elsewhere could hang on a network file system.
-        if let Ok(Entry::Link(target)) = entry
-            && let inside = job_runtime::work_mount::relative(&target, &root).unwrap_or(&path)
-            && let Ok(Some(meta)) = work.follow(inside)
-            && let Ok(file) = root.join(inside).canonicalize()
-            && file.strip_prefix(&root).is_ok_and(|file| manifest.is_unchanged(file, &meta))
+        if let Ok(Entry::Link(_)) = entry
+            && let Ok(file) = work.resolve(&path)
+            && let Ok(Some(meta)) = work.follow(&file)
+            && manifest.is_unchanged(&file, &meta)
         {
             let temporary = root.join(DELETING);
-            fs::hard_link(file, &temporary)?;
+            fs::hard_link(root.join(file), &temporary)?;
             fs::rename(&temporary, root.join(&path)).inspect_err(|_| _ = fs::remove_file(&temporary))?;
         }
     }

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+use job_runtime::work_mount;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, linkat, openat, openat2, readlinkat, renameat};
 use rustix::io::Errno;
 
@@ -17,6 +18,8 @@ use crate::sys::dir_tree;
 
 /// Lookups of a path whose names change meanwhile.
 const MAX_LOOKUP_ATTEMPTS: usize = 8;
+/// Links in one lookup, as in Linux.
+const MAX_LINKS: u32 = 40;
 /// The bits of a mode that are copied.
 pub const PERMISSIONS: u32 = 0o777;
 /// Opens for reading, without waiting for the other end of a pipe.
@@ -26,6 +29,8 @@ pub struct WorkDir {
     root: File,
     /// Set if only results are walked.
     staged: Option<Manifest>,
+    /// An absolute link below one of these paths leads into this directory.
+    aliases: Vec<PathBuf>,
 }
 
 pub enum Entry {
@@ -45,12 +50,16 @@ pub enum Entry {
 
 impl WorkDir {
     pub fn everything(root: impl Into<File>) -> Self {
-        Self { root: root.into(), staged: None }
+        Self { root: root.into(), staged: None, aliases: Vec::new() }
     }
 
     /// Walks tell results from [`Entry::Staged`] and [`Entry::Disposable`].
     pub fn results(root: impl Into<File>, manifest: Option<File>) -> Self {
-        Self { root: root.into(), staged: Some(manifest.map(Manifest::read).unwrap_or_default()) }
+        Self { staged: Some(manifest.map(Manifest::read).unwrap_or_default()), ..Self::everything(root) }
+    }
+
+    pub fn with_aliases(self, aliases: Vec<PathBuf>) -> Self {
+        Self { aliases, ..self }
     }
 
     pub fn manifest(&self) -> Option<&Manifest> {
@@ -115,6 +124,51 @@ impl WorkDir {
     }
 
     pub fn file(&self, path: &Path, flags: OFlags) -> io::Result<File> {
+        match self.open_beneath(path, flags) {
+            // The kernel refuses all absolute links.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::XDEV) && !self.aliases.is_empty() => {}
+            opened => return opened,
+        }
+        let real = match path.parent().zip(path.file_name()) {
+            Some((parent, name)) if flags.contains(OFlags::NOFOLLOW) => self.resolve(parent)?.join(name),
+            _ => self.resolve(path)?,
+        };
+        self.open_beneath(&real, flags)
+    }
+
+    /// The entry's path without links. `EXDEV` means that it is outside this directory.
+    pub fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let mut real = PathBuf::new();
+        let mut unresolved = path.to_owned();
+        let mut links = 0;
+        loop {
+            let mut components = unresolved.components();
+            let Some(first) = components.next() else { return Ok(real) };
+            let mut rest = components.as_path().to_owned();
+            match first {
+                Component::CurDir => {}
+                Component::ParentDir if real.pop() => {}
+                Component::RootDir => {
+                    real.clear();
+                    rest = work_mount::relative(&unresolved, &self.aliases).ok_or(Errno::XDEV)?.to_owned();
+                }
+                Component::Normal(name) => {
+                    match readlinkat(self.open_beneath(&real, OFlags::PATH)?, name, Vec::new()) {
+                        Err(Errno::INVAL) => real.push(name),
+                        Ok(_) if links == MAX_LINKS => return Err(Errno::LOOP.into()),
+                        target => {
+                            links += 1;
+                            rest = PathBuf::from(OsString::from_vec(target?.into_bytes())).join(rest);
+                        }
+                    }
+                }
+                _ => return Err(Errno::XDEV.into()),
+            }
+            unresolved = rest;
+        }
+    }
+
+    fn open_beneath(&self, path: &Path, flags: OFlags) -> io::Result<File> {
         let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         let flags = flags | OFlags::CLOEXEC;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;

@@ -1,5 +1,8 @@
 //! Checks of the kernel, systemd, the container engine and the clock.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
 use gpu_agent::agent::containers::EngineStatus;
 use gpu_agent::agent::health::warnings::MAX_CLOCK_SKEW_MS;
 use gpu_agent::agent::node::{privileges, systemd_settings};
@@ -35,21 +38,28 @@ pub(super) fn probe_namespaces() -> Result<(), String> {
     privileges::probe(&[SELF_EXE.into(), "shim".into()], kind, None)
 }
 
-/// An agent that runs as root creates the mount point itself.
+/// An agent that runs as root creates the directory itself. One without namespaces must be able to move jobs' files there.
 pub(super) fn persistent_path(host: &Host, has_namespaces: bool, is_root: bool) -> Finding {
-    const PATH: &str = job_runtime::work_mount::PATH;
-    let harm = "the path of a --persist directory changes when its job is resubmitted";
-    if !has_namespaces {
-        Finding::warning(format!("without namespaces, {harm}"), "apply the fix of the namespaces check")
-    } else if is_root || host.root.join(PATH.trim_start_matches('/')).is_dir() {
-        Finding::ok(format!("jobs with --persist run in {PATH}"))
+    const RUNS: &str = job_runtime::work_mount::RUNS;
+    let harm = "the path of a job's directory differs between agents with different --dir";
+    let runs = host.root.join(RUNS.trim_start_matches('/'));
+    let is_closed = |dir: &&Path| dir.metadata().is_ok_and(|meta| meta.mode() & 0o001 == 0);
+    if is_root && let Some(closed) = runs.ancestors().take_while(|dir| *dir != host.root).find(is_closed) {
+        Finding::warning(
+            format!("users cannot enter {}, so {harm}", closed.display()),
+            format!("sudo chmod o+x {}, then restart the agent", closed.display()),
+        )
+    } else if !is_root && !runs.is_dir() {
+        Finding::warning(
+            format!("{RUNS} is missing, so with an agent that is not root, {harm}"),
+            format!("sudo install -d -m 755 -o AGENT_ACCOUNT {RUNS}, then restart the agent"),
+        )
+    } else if has_namespaces {
+        Finding::ok(format!("jobs' own directories are in {RUNS}"))
     } else {
         Finding::warning(
-            format!("{PATH} is missing, so with an agent that is not root, {harm}"),
-            format!(
-                "echo 'd {PATH} 0755' | sudo tee /etc/tmpfiles.d/ares.conf && sudo systemd-tmpfiles --create ares.conf, \
-                 then restart the agent"
-            ),
+            format!("without namespaces, {harm}, unless they can move files to {RUNS}"),
+            "apply the fix of the namespaces check, or use the agent's default --dir",
         )
     }
 }

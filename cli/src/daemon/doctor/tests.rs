@@ -50,7 +50,7 @@ fn doctor_suggests_fixes_for_harmful_system_settings() {
     assert_fix(system::remove_ipc(&host), "RemoveIPC=no");
     assert_fix(system::cgroups(&host), "cgroup_disable=memory");
     assert_fix(system::namespaces(&host, Err("ENOSPC".into())), "user.max_user_namespaces=");
-    assert_fix(system::persistent_path(&host, true, false), "/run/ares/work");
+    assert_fix(system::persistent_path(&host, true, false), "/var/lib/ares/work");
     assert_fix(system::persistent_path(&host, false, true), "namespaces");
     assert_eq!(system::persistent_path(&host, true, true).status, Status::Ok);
     assert_fix(system::clock(&host, Some(61_000)), "set-ntp");

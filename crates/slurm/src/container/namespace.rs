@@ -15,6 +15,7 @@ use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::steps::DEVICES;
 use job_runtime::user_namespaces;
 use job_runtime::variables::ATTEMPT_DIR;
+use job_runtime::work_mount;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{Group, User, getegid, geteuid};
 use rustix::fs::{CWD, statvfs};
@@ -107,10 +108,20 @@ pub fn enter(command: &mut Command, entry: &Entry) -> io::Result<()> {
     Ok(())
 }
 
+/// The attempt's directory, and the job's own where that lies elsewhere.
+fn attempt_dirs() -> Vec<PathBuf> {
+    let Some(attempt) = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from) else { return Vec::new() };
+    let names = [work_mount::own_dir(), work_mount::real_own_dir()];
+    let mut dirs: Vec<PathBuf> = names.into_iter().flatten().filter(|dir| !dir.starts_with(&attempt)).collect();
+    dirs.dedup();
+    dirs.push(attempt);
+    dirs
+}
+
 /// All mounts of the container, outer ones first.
 fn mounts(options: &Options, home: Mount) -> Vec<Mount> {
-    let attempt = std::env::var_os(ATTEMPT_DIR).map(|dir| (PathBuf::from(dir), false));
-    let shared = SHARED.into_iter().map(|(path, read_only)| (PathBuf::from(path), read_only)).chain(attempt);
+    let own = attempt_dirs().into_iter().map(|dir| (dir, false));
+    let shared = SHARED.into_iter().map(|(path, read_only)| (PathBuf::from(path), read_only)).chain(own);
     let shared = shared.filter(|(path, _)| path.exists());
     let mut mounts: Vec<Mount> = shared.map(|(path, read_only)| Mount::bind(&path, &path, read_only)).collect();
     mounts.extend(NodeDefaults::current().mounts.iter().filter(|mount| mount.source.exists()).cloned());

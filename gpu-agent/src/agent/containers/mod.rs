@@ -535,8 +535,9 @@ impl Containers {
     fn shown(&self, body: &v1::JobBody) -> Vec<BindMount> {
         let attempts = self.0.setup.attempts.root();
         let cwd = Some(Path::new(&body.cwd)).filter(|cwd| cwd.is_absolute() && !is_image_dir(cwd));
-        let work = self.0.setup.attempts.mounts_work(body).then(|| Path::new(job_runtime::work_mount::PATH));
-        let same = [Some(attempts), cwd, work].into_iter().flatten().map(|path| (path.to_owned(), path.to_owned()));
+        let work = self.0.setup.attempts.shown_in_container(body);
+        let same = [Some(attempts), cwd, work.as_deref()].into_iter().flatten();
+        let same = same.map(|path| (path.to_owned(), path.to_owned()));
         let mounts = body.mounts.iter().map(|mount| (PathBuf::from(&mount.source), PathBuf::from(&mount.target)));
         self.0.setup.node_mounts.iter().cloned().chain(same).chain(mounts).collect()
     }

@@ -7,12 +7,12 @@
 //! Only the agent can change these directories, but for `work`, `private/tmp` and all below them: there a job may put links anywhere.
 //! No account but the job's can enter its attempt's directory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
 
 use job_runtime::atomic_file::{self, Durability};
@@ -25,6 +25,7 @@ use trust::Ca;
 
 use super::fence::FenceEntry;
 use super::gpu_history::History;
+use super::path_support::PathSupport;
 use super::results::SYNCED;
 use super::retention::{EndedAttempt, RemovalReason};
 use crate::agent::core::inspection::Inspection;
@@ -36,6 +37,7 @@ use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_da
 use crate::ipc::{step_record, task_record};
 use crate::sys::credentials::Credentials;
 use crate::sys::{dir_tree, private_dir};
+use crate::worker::work_place;
 
 const ATTEMPTS: &str = "attempts";
 pub(super) const PART: &str = "part";
@@ -103,9 +105,17 @@ pub struct AttemptRecord {
     pub syncs_results: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<ServerRecord>,
-    /// The job sees its work directory at `job_runtime::work_mount::PATH`.
+    /// Only in records of earlier releases: the job sees its work directory at `job_runtime::work_mount::OLD_PATH`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub mounts_work: bool,
+    /// Where the job sees its work directory, if that is persistent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seen_work: Option<PathBuf>,
+    /// As in the job's body, like the next.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub run: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub persists_by_default: bool,
 }
 
 /// Where to probe a job with `--ready`. Only rank 0's node has it.
@@ -122,8 +132,9 @@ pub struct Attempts {
     ports: PortCache,
     /// The ID of the current boot.
     boot: Arc<str>,
-    /// Why work directories cannot be mounted on this node.
-    pub(super) mount_problem: Option<Arc<str>>,
+    pub(super) paths: Arc<PathSupport>,
+    /// Held while a work directory moves to its place, or home.
+    pub(super) moves: Arc<Mutex<()>>,
 }
 
 impl Attempts {
@@ -135,7 +146,8 @@ impl Attempts {
             workers: Workers::default(),
             ports: PortCache::default(),
             boot: Arc::default(),
-            mount_problem: None,
+            paths: Arc::default(),
+            moves: Arc::default(),
         })
     }
 
@@ -149,6 +161,10 @@ impl Attempts {
 
     pub fn with_boot(self, boot: &str) -> Self {
         Self { boot: boot.into(), ..self }
+    }
+
+    pub(in crate::agent) fn with_path_support(self, paths: PathSupport) -> Self {
+        Self { paths: paths.into(), ..self }
     }
 
     pub(super) fn boot(&self) -> &str {
@@ -192,15 +208,22 @@ impl Attempts {
         self.rank_dir(token, rank).join(record::LOG)
     }
 
+    /// Where the work directory is now. That changes when the attempt ends: see [`Self::unpin_work`].
     pub fn work(&self, token: u64) -> PathBuf {
-        self.pinned_work(token).unwrap_or_else(|| self.dir(token).join(WORK))
+        let home = self.home(token);
+        work_place::current(&home).unwrap_or(home)
+    }
+
+    /// The work directory, or a link to it. [`work_place::open`] opens it at any time.
+    pub fn home(&self, token: u64) -> PathBuf {
+        self.dir(token).join(WORK)
     }
 
     /// Makes a new attempt's directory, with a work directory that belongs to `user`.
     pub fn make(&self, token: u64, kept: &AttemptRecord, user: Option<&User>) -> io::Result<()> {
         let dir = self.dir(token);
         make_dir(&dir, 0o700)?;
-        let work = self.work(token);
+        let work = self.home(token);
         make_dir(&work, 0o700)?;
         if let Some(user) = user {
             private_dir::admit_only(&dir, user.uid, user.gid)?;
@@ -214,11 +237,11 @@ impl Attempts {
             )?;
         }
         let credentials = Some(user.map_or_else(Credentials::current, |user| Ok(user.into()))?);
-        atomic_file::write_private(
-            &dir.join(PART),
-            &serde_json::to_vec(&AttemptRecord { credentials, ..kept.clone() })?,
-            Durability::Unsynced,
-        )
+        self.write_record(token, &AttemptRecord { credentials, ..kept.clone() })
+    }
+
+    pub fn write_record(&self, token: u64, record: &AttemptRecord) -> io::Result<()> {
+        atomic_file::write_private(&self.dir(token).join(PART), &serde_json::to_vec(record)?, Durability::Unsynced)
     }
 
     /// The directory behind the attempt's /tmp. It is outside the work directory, which others may be allowed to fetch.
@@ -370,7 +393,7 @@ impl Attempts {
         let kept = self.read_record(token).ok();
         let ends = self.ends(token, kept.as_ref()).map(|ended| ended.wall_ms);
         let ended_ms = ends.max().unwrap_or(0).max(u64::try_from(made.as_millis()).unwrap_or(0));
-        Ok(EndedAttempt { job_id: kept.map_or(0, |kept| kept.live.job_id), ended_ms, bytes: None })
+        Ok(EndedAttempt { job_id: kept.map_or(0, |kept| kept.live.job_id), ended_ms })
     }
 
     /// The exit records of the attempt's ranks on this machine.
@@ -446,8 +469,8 @@ impl Attempts {
 
     /// Removes the attempt's records and logs. Its work directory must have been discarded.
     pub fn remove(&self, token: u64) -> io::Result<()> {
+        self.unpin_work(token)?;
         self.remove_empty_work(token)?;
-        self.unpin_work(token);
         dir_tree::remove(&self.dir(token))?;
         dir_tree::remove(&self.packed(token))
     }
@@ -482,6 +505,9 @@ impl AttemptRecord {
             syncs_results: true,
             server: None,
             mounts_work: false,
+            seen_work: None,
+            run: String::new(),
+            persists_by_default: false,
         }
     }
 }
@@ -564,7 +590,11 @@ impl Attempts {
 
     /// Packs an attempt whose end the leader has acknowledged. Does nothing if anything would be lost.
     pub fn pack(&self, token: u64) -> io::Result<()> {
-        if !self.dir(token).try_exists()? || self.may_run(token) || !self.left_nothing(token)? {
+        if !self.dir(token).try_exists()? || self.may_run(token) {
+            return Ok(());
+        }
+        self.unpin_work(token)?;
+        if !self.left_nothing(token)? {
             return Ok(());
         }
         let kept = self.read_record(token)?;
@@ -601,15 +631,6 @@ impl Attempts {
             }
         }
         Ok(true)
-    }
-
-    /// Attempts that hold the working directory of a process, such as that of a job that was submitted from there.
-    pub fn occupied(&self) -> io::Result<BTreeSet<u64>> {
-        let token = |process: fs::DirEntry| {
-            let cwd = fs::read_link(process.path().join("cwd")).ok()?;
-            cwd.strip_prefix(&self.root).ok()?.iter().next()?.to_str()?.parse::<u64>().ok()
-        };
-        Ok(fs::read_dir(record::PROC)?.flatten().filter_map(token).collect())
     }
 }
 

@@ -14,6 +14,7 @@ use crate::sys::credentials::Credentials;
 use crate::sys::dir_tree;
 use crate::worker::read::ReadFile;
 use crate::worker::tree::Delete;
+use crate::worker::work_place;
 
 impl Owner {
     pub fn of_dir(dir: &Path) -> io::Result<Self> {
@@ -37,7 +38,7 @@ impl Attempts {
 
     /// Whether the work directory has an entry, or may have one.
     pub fn has_files(&self, token: u64) -> io::Result<bool> {
-        Ok(!dir_tree::names(&dir_tree::open_dir(&self.work(token))?).is_ok_and(|mut names| names.next().is_none()))
+        Ok(!dir_tree::names(&work_place::open(&self.home(token))?).is_ok_and(|mut names| names.next().is_none()))
     }
 
     /// The operation that removes what the attempt's steps have unpacked, if there is anything.

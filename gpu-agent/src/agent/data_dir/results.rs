@@ -3,13 +3,11 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::io::ErrorKind::{StaleNetworkFileHandle, UnexpectedEof};
-use std::os::unix::fs::MetadataExt;
 
 use job_runtime::atomic_file::sync_dir;
 use tokio::task::block_in_place;
 
-use super::attempts::{Attempts, PART, WORK};
+use super::attempts::{Attempts, PART};
 use crate::agent::workers::Owner;
 use crate::ipc::record::{Cause, Exit, ExitRecord, Outcome, is_damaged, is_gone};
 use crate::sys::dir_tree;
@@ -24,21 +22,20 @@ const MAX_TRIES: usize = 3;
 pub const UNSYNCED: &str = "the node lost power or rebooted before the job's files were synced: they may be incomplete";
 
 impl Attempts {
-    /// Removes what is no result, and syncs the rest. Repeating it has no effect.
+    /// Moves the directory home, removes what is no result, and syncs the rest. Repeating it has no effect.
     pub async fn seal(&self, token: u64) -> io::Result<()> {
+        block_in_place(|| self.unpin_work(token))?;
         let Some(owner) = block_in_place(|| self.unsealed_owner(token))? else { return Ok(()) };
         let (dir, manifest) = (self.dir(token), self.dir(token).join(manifest::FILE));
         // The capture after the exit must be able to tell what the job deleted from what is removed here.
         let only_syncs = block_in_place(|| self.path_to_capture(token)).is_some();
+        let aliases = block_in_place(|| self.work_names(token));
         let mut tries = 1;
         let keeps_manifest = loop {
-            let (work, inode) =
-                block_in_place(|| (self.work(token), fs::metadata(dir.join(WORK)).ok().map(|it| it.ino())));
-            let seal = Seal { dir: work, manifest: (!only_syncs).then(|| manifest.clone()), inode };
+            let manifest = (!only_syncs).then(|| manifest.clone());
+            let seal = Seal { dir: self.home(token), manifest, aliases: aliases.clone() };
             match self.workers().run(&owner, seal).await {
-                Err(error) if matches!(error.kind(), UnexpectedEof | StaleNetworkFileHandle) && tries < MAX_TRIES => {
-                    tries += 1
-                }
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && tries < MAX_TRIES => tries += 1,
                 result => break result?,
             }
         };

@@ -5,14 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use job_runtime::mount::Mount;
 use job_runtime::node_defaults::NodeDefaults;
-use job_runtime::work_mount;
 use proto::{Client, Members, v1};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
@@ -35,8 +34,9 @@ use crate::agent::core::{Event, Launch};
 use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant, ServerRecord};
 use crate::agent::data_dir::fence::{Fence, FenceEntry, FenceState, Refusal};
 use crate::agent::data_dir::io_watchdog::IoWatchdog;
+use crate::agent::data_dir::pinned_work::WorkPaths;
 use crate::agent::data_dir::step_images;
-use crate::agent::files::uploads;
+use crate::agent::files::{inputs, uploads};
 use crate::agent::health::dir_access::DirAccess;
 use crate::agent::health::unreported_faults;
 use crate::agent::node::cgroup_support::CgroupSupport;
@@ -45,9 +45,9 @@ use crate::agent::recovery::foreign_namespace;
 use crate::agent::server::stdin;
 use crate::agent::stalls::stated::ProgressRule;
 use crate::ipc::control_page::ControlPage;
-use crate::ipc::record::{self, ContainerSpec, Containment, Spec, User, Warning};
+use crate::ipc::record::{self, ContainerSpec, Containment, InputMount, Spec, User, Warning};
 use crate::job::self_contained::is_self_contained;
-use crate::job::{ares_on_path, attachments, environment};
+use crate::job::{ares_on_path, attachments, environment, other_dirs};
 use crate::shim::isolation::enter_container::DEVICES;
 use crate::shim::isolation::private_tmp;
 use crate::sys::descriptors;
@@ -337,6 +337,9 @@ impl Launcher {
         if let Some(why) = environment::fault(&launch.body) {
             return Err(Fault { node: false, why });
         }
+        if let Some(why) = other_dirs::cwd_fault(&launch.body, self.attempts.root()) {
+            return Err(Fault { node: false, why });
+        }
         if let Some(why) = self.setup.devices.missing(&launch.lease) {
             return Err(Fault { node: true, why });
         }
@@ -352,7 +355,7 @@ impl Launcher {
         if let Some(server) = &server {
             launch.lease.server_port = server.port.into();
         }
-        let (launch, lease) = (&*launch, &launch.lease);
+        let lease = &launch.lease;
         let token = lease.token;
         let near: Vec<Option<usize>> = (0..lease.ranks).map(|local| self.nearest(lease, local)).collect();
         let cpus = self.cpus.take(token, &lease.cores_by_numa, &near);
@@ -362,7 +365,9 @@ impl Launcher {
             AttemptRecord::new(lease, grace_ms, launch.open, &self.setup.boot, self.setup.containment.clone());
         kept.port = port;
         kept.server = server;
-        kept.mounts_work = self.attempts.mounts_work(&launch.body);
+        kept.seen_work = (!launch.body.persist.is_empty()).then(|| self.attempts.persistent_root(&launch.body));
+        kept.run.clone_from(&launch.body.run);
+        kept.persists_by_default = launch.body.persists_by_default;
         kept.grant = Some(Grant::from_lease(lease));
         kept.user.clone_from(&launch.body.user);
         kept.tenant.clone_from(&launch.body.tenant);
@@ -383,10 +388,9 @@ impl Launcher {
         let input = reads.then(|| stdin::listen(&self.attempts, token));
         let input = input.transpose().map_err(Fault::node("creating the stdin socket"))?;
         uploads::install(&self.attempts, token, &launch.body).map_err(Fault::node("upload"))?;
-        if !launch.body.persist.is_empty() {
-            let pinned = self.attempts.pin_work(token, lease.job_id, &launch.body.persist);
-            pinned.map_err(Fault::node("persistent directory"))?;
-        }
+        let work = self.pin_work(token, &launch.body, &kept).map_err(Fault::node("persistent directory"))?;
+        other_dirs::replace_parent_root(&mut launch.body, &work.seen);
+        let launch = &*launch;
         if let Some(script) = attachments::script(&launch.body) {
             self.attempts.make_script(token, script, user).map_err(Fault::node("writing the job script"))?;
         }
@@ -397,7 +401,8 @@ impl Launcher {
         let defaults = self.defaults(lease);
         let orders = (0..lease.ranks).map(|local| {
             let limits = (output_limit, grace_ms);
-            self.order((launch, user, &defaults), local, (port, pass.as_str()), limits, cpus[local as usize].clone())
+            let cpus = cpus[local as usize].clone();
+            self.order((launch, user, &defaults, &work), local, (port, pass.as_str()), limits, cpus)
         });
         let orders: Vec<Result<Prepared, Fault>> = orders.collect();
         drop(under_way);
@@ -409,6 +414,16 @@ impl Launcher {
         let attempt = SpawnedAttempt { token, port, first_rank: lease.first_rank };
         self.arrivals.await_shims(attempt, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
         Ok(())
+    }
+
+    fn pin_work(&self, token: u64, body: &v1::JobBody, kept: &AttemptRecord) -> io::Result<WorkPaths> {
+        let work = self.attempts.pin_work(token, body)?;
+        // Another agent of this machine has taken the run's place meanwhile.
+        if kept.seen_work.as_ref().is_some_and(|expected| *expected != work.seen) {
+            let record = AttemptRecord { seen_work: Some(work.seen.clone()), ..self.attempts.read_record(token)? };
+            self.attempts.write_record(token, &record)?;
+        }
+        Ok(work)
     }
 
     /// The node's defaults for this attempt. Gloo's interface is one of them, so that srun does not export it to other
@@ -475,7 +490,7 @@ impl Launcher {
     /// Creates a rank's directory and its shim's spec.
     fn order(
         &self,
-        (launch, user, defaults): (&Launch, Option<&User>, &NodeDefaults),
+        (launch, user, defaults, paths): (&Launch, Option<&User>, &NodeDefaults, &WorkPaths),
         local: u32,
         (port, pass): (u32, &str),
         (output_limit, grace_ms): (u64, u64),
@@ -484,8 +499,7 @@ impl Launcher {
         let (lease, body, setup) = (&launch.lease, &launch.body, &self.setup);
         let token = lease.token;
         let rank = lease.first_rank + local;
-        let mounted_work = self.attempts.mounts_work(body).then(|| self.attempts.work(token));
-        let work = if mounted_work.is_some() { work_mount::PATH.into() } else { self.attempts.work(token) };
+        let work = &paths.seen;
         // A uid without an account has no home.
         let inherited =
             |name: &str| own_variable(name).or_else(|| (name == "HOME").then(|| work.display().to_string()));
@@ -508,7 +522,7 @@ impl Launcher {
             cluster: &setup.cluster,
             ca: &setup.ca.map(|ca| ca.to_string()).unwrap_or_default(),
             attempt_dir: &attempt_dir,
-            work_dir: &work,
+            work_dir: work,
             program_dir: &ares_on_path::bin_dir(self.attempts.root()),
             pass,
             gpus: &gpus,
@@ -542,10 +556,11 @@ impl Launcher {
             needs_directory: !runs_anywhere,
             needs_environment: !runs_anywhere,
             own_dir: work.clone(),
-            mounted_work,
+            mounted_work: (paths.real != paths.seen).then(|| paths.real.clone()),
+            read_only_inputs: self.read_only_inputs(token, body).map_err(Fault::node("read-only inputs"))?,
             node: setup.node_name.clone(),
             tells: local == 0,
-            start_notice: if local == 0 { self.start_notice(launch) } else { String::new() },
+            start_notice: if local == 0 { self.start_notice(launch, work) } else { String::new() },
             input: body.input && rank == 0,
             limits,
             has_amd_gpus: !setup.rocr.is_empty(),
@@ -574,15 +589,23 @@ impl Launcher {
         Ok(Prepared { dir, lock, spec })
     }
 
-    fn start_notice(&self, Launch { lease, body, .. }: &Launch) -> String {
+    fn read_only_inputs(&self, token: u64, body: &v1::JobBody) -> io::Result<Vec<InputMount>> {
+        if !body.inputs.iter().any(|input| input.read_only) {
+            return Ok(Vec::new());
+        }
+        let mounts = inputs::cache::mounts(&self.attempts, token)?;
+        Ok(mounts.into_iter().map(|mount| InputMount { source: mount.source, path: mount.path }).collect())
+    }
+
+    fn start_notice(&self, Launch { lease, body, .. }: &Launch, work: &Path) -> String {
         let resumes = lease.restores_snapshot || lease.restores_directory;
-        let of_path = self.attempts.path_notice(body, &self.setup.node_name).filter(|_| resumes);
+        let of_path = if resumes { self.attempts.path_notice(body, work, &self.setup.node_name) } else { None };
         lease.start_notice.lines().chain(of_path.as_deref()).collect::<Vec<_>>().join("\n")
     }
 
     fn inside(&self, token: u64, root: &ContainerRoot, body: &v1::JobBody) -> ContainerSpec {
         let mut always = vec![self.attempts.root().to_owned(), DEVICES.into()];
-        always.extend(self.attempts.mounts_work(body).then(|| work_mount::PATH.into()));
+        always.extend(self.attempts.shown_in_container(body));
         let mount = |mount: &v1::Mount| Mount::bind(&mount.source, &mount.target, mount.read_only);
         ContainerSpec {
             holder: root.holder,
@@ -604,6 +627,10 @@ impl Launcher {
     /// are only reported again.
     fn forget(&mut self, tokens: Vec<u64>) {
         for token in &tokens {
+            // Before the fence file drops the attempt, so that the next agent finds only unreported ones away from home.
+            if let Err(error) = self.attempts.unpin_work(*token) {
+                tracing::warn!(token, %error, "failed to move the directory of an ended attempt");
+            }
             self.fence.forget(*token);
             self.expected.remove(token);
             self.checkpoints.forget(*token);

@@ -16,6 +16,7 @@ use super::preflight_client::HelperPool;
 use super::zygote_client::Zygote;
 use crate::agent::core::Event;
 use crate::ipc::record::User;
+use crate::job::other_dirs;
 use crate::preflight::fs_probe::{ProbeResult, run_probe};
 use crate::preflight::helper::PreflightRequest;
 use crate::preflight::mounts::Mounts;
@@ -92,6 +93,10 @@ impl Preflight {
         // A missing account is reported elsewhere.
         let user = self.user_of(body).await?;
         let lack = self.look(user, body, given).await.err()?;
+        // The job's copy is not staged yet. The launcher refuses a directory of another job, which no node may offer.
+        if other_dirs::names_parents_file(body, &lack.what) || other_dirs::cwd_fault(body, &self.attempts).is_some() {
+            return None;
+        }
         let (mounts, cwd) = (self.mounts.clone(), PathBuf::from(&body.cwd));
         if lack.what == directory(body)
             && let Some(point) = run_probe(PREFLIGHT_TIMEOUT, move || mounts.missing(&cwd)).await.found().flatten()

@@ -8,6 +8,7 @@ use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use job_runtime::work_mount;
 use proto::v1::agent_files_server::AgentFiles;
 use proto::v1::{FetchFilesRequest, FilePiece, LookReply, LookRequest};
 use proto::{Message, error, reason};
@@ -59,11 +60,17 @@ impl AgentFiles for NodeService {
 /// `None` if the attempt left no files.
 fn prepare(attempts: &Attempts, request: &FetchFilesRequest) -> Result<Option<(Owner, Fetch)>, Status> {
     let token = request.token;
-    let work = attempts.work(token);
+    let work = attempts.home(token);
+    let aliases = attempts.work_names(token);
     let failed = |error: io::Error| Status::internal(format!("{}: {error}", work.display()));
     let path = Path::new(OsStr::from_bytes(&request.path));
     // The job may have printed an absolute path.
-    let path = job_runtime::work_mount::relative(path, &work).unwrap_or(path);
+    let mut relative = work_mount::relative(path, &aliases);
+    if relative.is_none() && request.shard.is_some() {
+        // This node may have only a copy, and no record of the attempt.
+        relative = work_mount::below_any_run(path);
+    }
+    let path = relative.unwrap_or(path);
     let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
     if is_removed(&request.removed_paths, &path) {
         let what = if is_everything(&request.removed_paths) { "the job's files were" } else { "that path was" };
@@ -71,6 +78,7 @@ fn prepare(attempts: &Attempts, request: &FetchFilesRequest) -> Result<Option<(O
     }
     let fetch = |work, manifest| Fetch {
         work,
+        aliases: aliases.clone(),
         manifest,
         path: path.clone().into(),
         list: request.list,

@@ -29,9 +29,16 @@ pub struct ProgressRule {
     file: Option<PathBuf>,
     start_dir: PathBuf,
     in_container: bool,
-    /// As in [`Spec`].
+    /// As in [`Spec`], like the next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mounted_work: Option<PathBuf>,
+    #[serde(default = "old_own_dir")]
+    own_dir: PathBuf,
+}
+
+/// Earlier releases had one mount point.
+fn old_own_dir() -> PathBuf {
+    job_runtime::work_mount::OLD_PATH.into()
 }
 
 impl ProgressRule {
@@ -41,8 +48,14 @@ impl ProgressRule {
         }
         let workdir = spec.inside.as_ref().map(|inside| &inside.workdir).filter(|dir| dir.is_absolute());
         let start_dir = workdir.unwrap_or(&spec.cwd).clone();
-        let (pattern, mounted_work) = (spec.stall_pattern.clone(), spec.mounted_work.clone());
-        let rule = Self { pattern, file, start_dir, in_container: spec.inside.is_some(), mounted_work };
+        let rule = Self {
+            pattern: spec.stall_pattern.clone(),
+            file,
+            start_dir,
+            in_container: spec.inside.is_some(),
+            mounted_work: spec.mounted_work.clone(),
+            own_dir: spec.own_dir.clone(),
+        };
         atomic_file::write_private(&rank_dir.join(RULE), &serde_json::to_vec(&rule)?, Durability::Unsynced)
     }
 
@@ -81,7 +94,7 @@ impl FileWatch {
         self.pattern.clone_from(&rule.pattern);
         let main = Path::new(PROC).join(main_pid.to_string());
         let root = if rule.in_container { main.join("root") } else { "/".into() };
-        let on_host = |path: &Path| match (&rule.mounted_work, path.strip_prefix(job_runtime::work_mount::PATH)) {
+        let on_host = |path: &Path| match (&rule.mounted_work, path.strip_prefix(&rule.own_dir)) {
             (Some(work), Ok(rest)) => work.join(rest),
             _ => root.join(path.strip_prefix("/").unwrap_or(path)),
         };

@@ -17,7 +17,7 @@ use super::enter_container::Container;
 use super::process_marker::kill_marked;
 use super::remains::{Remains, kill_each};
 use super::{cgroup_limits, cgroups, work_mount};
-use crate::ipc::record::{self, Containment, is_gone};
+use crate::ipc::record::{self, Containment, Spec, is_gone};
 use crate::sys::hidepid;
 use crate::sys::processes::{self, children, descendants};
 
@@ -85,16 +85,16 @@ fn no_namespace(errno: Errno, setting: impl Fn(&str) -> Option<u64>) -> io::Erro
     io::Error::other(format!("this node cannot create PID namespaces for jobs: {why}"))
 }
 
-/// Makes the supervisor adopt orphans, and mounts a /proc for its namespace, and `mounted_work`. Call it before the rank
+/// Makes the supervisor adopt orphans, and mounts a /proc for its namespace, and the job's files. Call it before the rank
 /// starts. In a shared namespace, init has already mounted both.
-pub fn init_supervisor(containment: &Containment, mounted_work: Option<&Path>) -> io::Result<()> {
-    match containment {
+pub fn init_supervisor(spec: &Spec) -> io::Result<()> {
+    match spec.containment {
         Containment::PidNamespace { .. } if is_init(Pid::this()) => {
             let none: Option<&str> = None;
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
             let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
             mount(Some("proc"), "/proc", Some("proc"), plain, none)?;
-            mounted_work.map_or(Ok(()), work_mount::attach)?;
+            work_mount::attach(spec)?;
         }
         _ => prctl::set_child_subreaper(true)?,
     }

@@ -9,15 +9,18 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::{MAX_ENTRIES, index, results};
-use crate::sys::dir_tree;
 use crate::worker::file_map::FileMap;
 use crate::worker::manifest::{Manifest, SEALED_FILE};
 use crate::worker::unpack::MAX_PATH_BYTES;
 use crate::worker::work_dir::{Entry, WorkDir};
+use crate::worker::work_place;
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct Source {
+    /// A stored tree, or the home of a work directory.
     pub root: PathBuf,
+    /// Other absolute paths by which the job knows `root`.
+    pub aliases: Vec<PathBuf>,
     /// Relative to `root`; empty = all of it.
     pub path: PathBuf,
     /// The attempt's manifest, which need not exist. Without it, `root` is a stored tree and is copied whole.
@@ -40,7 +43,7 @@ impl Source {
     pub(super) fn open(&self) -> io::Result<Handles> {
         let open =
             |path: &Path| Manifest::open(path).or_else(|_| Manifest::open(&path.with_file_name(SEALED_FILE))).ok();
-        Ok((dir_tree::open_dir(&self.root)?, self.manifest.as_deref().and_then(open)))
+        Ok((work_place::open(&self.root)?, self.manifest.as_deref().and_then(open)))
     }
 
     /// Visits each directory before its content. Returns whether the source is a single file that its attempt wrote.
@@ -66,10 +69,15 @@ impl Source {
         Ok(false)
     }
 
+    /// The part of an absolute path that lies below any name of the root.
+    pub(super) fn relative<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+        job_runtime::work_mount::relative(path, std::iter::once(&self.root).chain(&self.aliases))
+    }
+
     /// An absolute link into the work directory becomes relative, since the next attempt has another one.
     pub(super) fn portable_target(&self, link: &Path, target: PathBuf) -> PathBuf {
         let to_root: PathBuf = std::iter::once(".").chain(link.iter().skip(1).map(|_| "..")).collect();
-        job_runtime::work_mount::relative(&target, &self.root).map(|rest| to_root.join(rest)).unwrap_or(target)
+        self.relative(&target).map(|rest| to_root.join(rest)).unwrap_or(target)
     }
 }
 

@@ -21,7 +21,8 @@ fn write(root: &TempDir, path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
 fn archive(root: &TempDir, path: &str) -> Vec<u8> {
     let manifest = (!path.is_empty()).then(|| root.path().join(MANIFEST));
     let holes = if manifest.is_some() { Holes::Any } else { Holes::Recorded };
-    let (source, mut bytes) = (Source { root: root.path().into(), path: path.into(), manifest }, Vec::new());
+    let (source, mut bytes) =
+        (Source { root: root.path().into(), path: path.into(), manifest, aliases: Vec::new() }, Vec::new());
     pack::pack(&source, source.open().unwrap(), holes, &mut |chunk| io::Write::write_all(&mut bytes, chunk)).unwrap();
     bytes
 }
@@ -29,7 +30,12 @@ fn archive(root: &TempDir, path: &str) -> Vec<u8> {
 const MANIFEST: &str = "manifest";
 
 fn save_version(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
-    let source = Source { root: root.path().into(), path: path.into(), manifest: Some(root.path().join(MANIFEST)) };
+    let source = Source {
+        root: root.path().into(),
+        path: path.into(),
+        manifest: Some(root.path().join(MANIFEST)),
+        aliases: Vec::new(),
+    };
     let (handles, target) = (source.open()?, tempdir()?);
     SaveVersion { source, alias: None, target: target.path().into(), max_bytes, saved: None, has_ended: false }
         .copy(handles, None)

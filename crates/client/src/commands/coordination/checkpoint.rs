@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response, VersionRequest};
 use job_runtime::variables::{ATTEMPT_DIR, PRIVATE_DIRS};
+use job_runtime::work_mount;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use proto::{reason, v1};
 use vocabulary::checkpoint::check_path;
@@ -25,7 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Most jobs need only `ares submit --persist`, and no call of this command.
+Most jobs need no call of this command: a job finds its own directory again
+after a restart.
 
 A PATH inside the job's own directory, as with --upload, is saved on each
 node, copied to a second node, and restored for the next attempt. If that fails,
@@ -76,8 +78,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let own = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from);
     let real = resolve(Path::new(&path));
     refuse_private(&real)?;
-    // The work directory of a job with --persist lies outside the attempt's, which has a link to it.
-    let within = own.as_ref().and_then(|own| job_runtime::work_mount::relative(&real, &resolve(&own.join("work"))));
+    // A persistent directory lies outside the attempt's, which has a link to it.
+    let within = if real.is_absolute() { work_mount::in_own_dir(&real) } else { None };
     let is_own = !no_copy && (within.is_some() || own.as_ref().is_some_and(|own| real.starts_with(resolve(own))));
     // By the next attempt a link may point to an unfinished save, or be gone. A checkpoint version keeps the link itself.
     let is_linked = !is_own && has_own_link(Path::new(&path));
@@ -86,7 +88,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let log = own.as_ref().filter(|_| variable("ARES_LEASE") == Some(token)).map(|dir| CheckpointLog::in_dir(dir));
     let (checkpoint, limit) = (Checkpoint::new(path.clone(), step), global.timeout.map(Duration::from_secs));
     let timeout = if wait { Duration::MAX } else { limit.unwrap_or(REPLICATION_TIMEOUT) };
-    let relative = within.filter(|_| is_own).and_then(Path::to_str);
+    let relative = if is_own { within.as_ref().and_then(|within| within.relative.to_str()) } else { None };
     // A failed or unfinished save must not replace a managed checkpoint.
     let is_missing = if relative.is_some() {
         !is_there(&real, is_finished_file)
@@ -160,8 +162,8 @@ fn has_version(attempt_dir: &Path) -> bool {
         Ok(Some((_, Some(Response::Unmanaged | Response::Replicated)))) => false,
         Ok(Some((checkpoint, _))) => checkpoint.snapshot.is_some(),
         _ => std::env::var_os("ARES_RESTORE_FROM").is_some_and(|path| {
-            Path::new(&path).starts_with(attempt_dir)
-                || Path::new(&path).starts_with(resolve(&attempt_dir.join("work")))
+            let path = Path::new(&path);
+            path.starts_with(attempt_dir) || work_mount::own_dir().is_some_and(|own| path.starts_with(own))
         }),
     }
 }

@@ -13,7 +13,6 @@ use super::stored_dir;
 use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::data_dir::results::UNSYNCED;
 use crate::agent::workers::{Frame, Owner, Worker};
-use crate::worker::manifest;
 use crate::worker::transfer::{Holes, Pack, Packed, Source, Wanted};
 
 pub type Chunks = BoxStream<'static, Result<TreeChunk, Status>>;
@@ -42,16 +41,13 @@ fn prepare(attempts: &Attempts, Tree { name, token, path }: Tree) -> Result<(Own
         let owner = Owner::of_dir(&root).map_err(status)?;
         return Ok((owner, Source { root, ..Source::default() }));
     }
-    let root = attempts.work(token);
-    if !root.try_exists().map_err(status)? && !attempts.is_packed(token) {
+    if attempts.has_files(token).is_err_and(|error| error.kind() == ErrorKind::NotFound) && !attempts.is_packed(token) {
         return Err(Status::data_loss("the job's files were removed"));
     }
     if attempts.has_unsynced_results(token) {
         return Err(Status::data_loss(UNSYNCED));
     }
-    let manifest = Some(attempts.dir(token).join(manifest::FILE));
-    let source = Source { root, path: path.into(), manifest };
-    Ok((attempts.owner(token).map_err(status)?, source))
+    Ok((attempts.owner(token).map_err(status)?, attempts.source(token, path)))
 }
 
 async fn next_chunk(worker: Option<Worker<Pack>>) -> Result<Option<(TreeChunk, Option<Worker<Pack>>)>, Status> {
