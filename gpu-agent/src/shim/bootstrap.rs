@@ -91,7 +91,7 @@ pub(super) fn supervise(rank: RankLaunch, ready_writer: OwnedFd, proc: &Path) ->
     let RankLaunch { dir, lock: _lock, spec, input, container } = rank;
     let prepared = Pid::current(proc).and_then(|me| {
         me.write(&dir, &cgroup_limits::paths(&spec.limits, &spec.cpus))?;
-        containment::init_supervisor(&spec)?;
+        containment::init_supervisor(&spec.containment, Some(&spec))?;
         let is_init = containment::is_init(getpid());
         if is_init {
             private_tmp::attach(&spec)?;

@@ -78,7 +78,7 @@ fn init(orders: Vec<RankLaunch>, ready_writer: OwnedFd) -> io::Result<()> {
     let Some(first) = orders.first() else { return Ok(()) };
     let prepared = record::Pid::current(Path::new("/proc")).and_then(|me| {
         me.write_as(first.dir.parent().unwrap_or(&first.dir), record::INIT)?;
-        containment::init_supervisor(&first.spec)?;
+        containment::init_supervisor(&first.spec.containment, Some(&first.spec))?;
         let pids = pid_range::assign(me.number);
         private_tmp::attach(&first.spec)?;
         Ok(pids)

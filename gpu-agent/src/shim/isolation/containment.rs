@@ -86,15 +86,15 @@ fn no_namespace(errno: Errno, setting: impl Fn(&str) -> Option<u64>) -> io::Erro
 }
 
 /// Makes the supervisor adopt orphans, and mounts a /proc for its namespace, and the job's files. Call it before the rank
-/// starts. In a shared namespace, init has already mounted both.
-pub fn init_supervisor(spec: &Spec) -> io::Result<()> {
-    match spec.containment {
+/// starts. In a shared namespace, init has already mounted both. A probe has no `spec`.
+pub fn init_supervisor(containment: &Containment, spec: Option<&Spec>) -> io::Result<()> {
+    match containment {
         Containment::PidNamespace { .. } if is_init(Pid::this()) => {
             let none: Option<&str> = None;
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
             let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
             mount(Some("proc"), "/proc", Some("proc"), plain, none)?;
-            work_mount::attach(spec)?;
+            spec.map_or(Ok(()), work_mount::attach)?;
         }
         _ => prctl::set_child_subreaper(true)?,
     }
