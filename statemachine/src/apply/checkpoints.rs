@@ -1,5 +1,5 @@
-//! ReportCheckpoints and ReconcileCheckpoints store what [`crate::files::versions`] computes. PlaceCopies enters the
-//! leader's decisions, and ignores those that are no longer valid. All may be repeated.
+//! ReportCheckpoints and ReconcileCheckpoints store what [`crate::files::versions`] computes. PlaceCopies and
+//! ReleaseCopies enter the leader's decisions, and ignore those that are no longer valid. All may be repeated.
 //!
 //! Refuses NOT_FOUND (the node). Emits the changes of the jobs' holds.
 
@@ -28,7 +28,9 @@ pub(super) fn report(
             if !newest.is_automatic() {
                 record_progress(state, report.job, newest);
             }
-            evict_ended(state, ctx, &set.user, report.job, newest.bytes());
+            if state.meta.level < 7 {
+                evict_ended(state, ctx, &set.user, report.job, newest.bytes());
+            }
         }
         state.store_checkpoints(ctx, report.job, set);
     }
@@ -53,6 +55,22 @@ pub(super) fn place(state: &mut State, ctx: &mut Ctx<'_>, placements: &[CopyPlac
             let set = state.reconciled_checkpoints(job, set);
             state.store_checkpoints(ctx, job, set);
         }
+    }
+    DONE
+}
+
+pub(super) fn release(state: &mut State, ctx: &mut Ctx<'_>, node: NodeId, keys: &[JobId]) -> Result<Reply, Rejection> {
+    for &key in keys.iter().take(MAX_JOBS_PER_COMMAND) {
+        let Some(set) = state.checkpoints.get(&key) else { continue };
+        if !state.is_second_copy(key, set, node) {
+            continue;
+        }
+        let mut set = CheckpointSet { keeps_one_copy: true, ..set.clone() };
+        for shard in set.versions.iter_mut().flat_map(|version| &mut version.shards) {
+            shard.holders.remove(&node);
+            shard.target = None;
+        }
+        state.store_checkpoints(ctx, key, Some(set));
     }
     DONE
 }
@@ -89,9 +107,15 @@ pub(super) fn inherit(state: &mut State, ctx: &mut Ctx<'_>, submitted: &Reply) {
     let inherited = |old: &CheckpointSet| {
         let versions = old.saved().rev().chain(old.pending_exit()).cloned().collect();
         let (user, task) = (old.user.clone(), (id, old.task.1));
-        Some((heir(task.1)?, CheckpointSet { user, task, versions, watermark: old.watermark, ..Default::default() }))
+        let mut set = CheckpointSet { user, task, versions, watermark: old.watermark, ..Default::default() };
+        if old.is_unsaved {
+            set.is_unsaved = true;
+            set.warning.clone_from(&old.warning);
+        }
+        Some((heir(task.1)?, set))
     };
-    let own = state.resumable_checkpoints(job.spec.again_of()).filter(|old| old.user == ctx.actor);
+    let skips_successes = state.body(id).and_then(|body| body.run).is_some_and(|run| run.skips_successes);
+    let own = state.resumable_checkpoints(job.spec.again_of(), skips_successes).filter(|old| old.user == ctx.actor);
     for (heir, set) in own.filter_map(inherited).collect::<Vec<_>>() {
         state.store_checkpoints(ctx, heir, Some(set));
     }

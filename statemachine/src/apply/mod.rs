@@ -5,6 +5,7 @@
 
 mod auth;
 mod calendar;
+mod captures;
 mod checkpoints;
 mod cluster;
 mod deduplication;
@@ -248,6 +249,8 @@ impl State {
             Command::PinImage { token, pin } => pin_image::apply(self, token, &pin),
             Command::ReportCheckpoints { node, reports } => checkpoints::report(self, ctx, node, &reports),
             Command::ReconcileCheckpoints { jobs } => checkpoints::reconcile(self, ctx, &jobs),
+            Command::CaptureFiles(capture) => captures::apply(self, ctx, *capture),
+            Command::ReleaseCopies { node, sets } => checkpoints::release(self, ctx, node, &sets),
             Command::PlaceCopies { placements } => checkpoints::place(self, ctx, &placements),
             Command::CreateReservation(create) => reservation::create(self, ctx, &create),
             Command::SetReservation(set) => reservation::set(self, ctx, &set),

@@ -83,8 +83,8 @@ fn archive(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
         for input in &body.inputs {
             state.index.inputs.remove(&(input.job, id));
         }
-        if let Some(directory) = body.host_directory() {
-            state.index.guests.remove(&(directory, id));
+        if let Some(first) = body.continued_run() {
+            state.index.runs.remove(&(first, id));
         }
         state.jobs.remove(&id);
         let task = state.tasks.remove(&TaskKey::only(id)).map(|task| (*task).clone());

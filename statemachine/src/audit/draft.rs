@@ -164,6 +164,8 @@ impl Draft {
             | Command::ReportCheckpoints { .. }
             | Command::ReconcileCheckpoints { .. }
             | Command::PlaceCopies { .. }
+            | Command::CaptureFiles(_)
+            | Command::ReleaseCopies { .. }
             | Command::ExtendLeases { .. }
             | Command::Stall { .. }
             | Command::ScaleService { .. }

@@ -4,6 +4,7 @@
 //! Decisions that depend on a replica's own configuration are made before a command is proposed, so that `apply` only
 //! sees facts.
 
+mod capture;
 pub(crate) mod context;
 mod options;
 mod removal;
@@ -30,6 +31,7 @@ use txn::{Txn, TxnReply};
 
 pub use crate::record::jobs::submission::{SubmitJob, default_retry};
 pub use crate::record::{PlacementPart, RankExit};
+pub use capture::{CaptureFiles, CapturePurpose};
 pub use options::{NewOption, SetReservation};
 pub use removal::RemoveFiles;
 pub use requirements::{NewGpus, RequirementsUpdate};
@@ -321,6 +323,12 @@ pub enum Command {
     RecordFencingFailure {
         node: NodeId,
     },
+    CaptureFiles(Box<CaptureFiles>),
+    /// Gives up the node's second copies of these sets, because its disk is low.
+    ReleaseCopies {
+        node: NodeId,
+        sets: Vec<JobId>,
+    },
 }
 
 /// Cancels, holds or requeues a job, and records who did so and why.
@@ -333,6 +341,9 @@ pub struct ControlJob {
     /// May be empty only for an operator's hold.
     pub reason: String,
 }
+
+/// The author of the notes that the leader leaves by itself.
+pub const LEADER_NAME: &str = "Ares";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobAction {
@@ -373,6 +384,7 @@ impl Command {
     pub fn level(&self) -> u16 {
         match self {
             Command::PinImage { .. } | Command::RecordFencingFailure { .. } => 7,
+            Command::CaptureFiles(_) | Command::ReleaseCopies { .. } => 7,
             Command::ControlJob(_) | Command::SetReservation(_) | Command::RemoveFiles(_) => 6,
             Command::HoldRestore | Command::ConfirmRestore => 5,
             Command::SubmitJob(submit) if submit.spec.is_client() => 4,
@@ -488,6 +500,11 @@ pub struct SetPolicy {
     pub checkpoint_quota_mib: Option<u64>,
     #[serde(with = "Extension::<131>")]
     pub gpu_sharing: Option<GpuSharing>,
+    #[serde(with = "Extension::<255>")]
+    pub keep_files_ms: Option<u64>,
+    /// Only the leader sets it. It never shortens the recorded one.
+    #[serde(with = "Extension::<256>")]
+    pub agents_keep_ms: Option<u64>,
 }
 
 /// Changes a submitted job's spec; absent fields keep their values.

@@ -267,6 +267,22 @@ pub const FIELDS: &[Field] = &[
     Field { number: 238, of: "AttemptRow", name: "recorded_cause", level: 7 },
     Field { number: 239, of: "RemoteAttempt", name: "recorded_cause", level: 7 },
     Field { number: 240, of: "Node", name: "fence_failed_wall_ms", level: 7 },
+    Field { number: 241, of: "CheckpointSet", name: "pin", level: 7 },
+    Field { number: 242, of: "CheckpointSet", name: "is_unsaved", level: 7 },
+    Field { number: 243, of: "CheckpointSet", name: "keeps_one_copy", level: 7 },
+    Field { number: 244, of: "JobReport", name: "blocks_restart", level: 7 },
+    Field { number: 245, of: "JobInput", name: "pin", level: 7 },
+    Field { number: 246, of: "JobInput", name: "read_only", level: 7 },
+    Field { number: 247, of: "JobInput", name: "by_index", level: 7 },
+    Field { number: 248, of: "JobInput", name: "replaces", level: 7 },
+    Field { number: 249, of: "Body", name: "run", level: 7 },
+    Field { number: 250, of: "Body", name: "persists_by_default", level: 7 },
+    Field { number: 251, of: "Body", name: "parent", level: 7 },
+    Field { number: 252, of: "Selector", name: "file_versions", level: 7 },
+    Field { number: 253, of: "Planning", name: "keep_files_ms", level: 7 },
+    Field { number: 254, of: "Planning", name: "agents_keep_ms", level: 7 },
+    Field { number: 255, of: "SetPolicy", name: "keep_files_ms", level: 7 },
+    Field { number: 256, of: "SetPolicy", name: "agents_keep_ms", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::id::JobId;
-use crate::record::{Job, Service};
+use crate::record::{Body, Job, Service};
 use crate::spec::{After, AfterKind, JobInput, JobSpec};
 use crate::state::{HOUR_MS, Index, State};
 
@@ -19,7 +19,7 @@ impl JobSpec {
     /// Adds the dependencies that the inputs imply. A source must succeed, unless a dependency on it or on its array
     /// says otherwise: a fast failure would otherwise feed partial files to a pipeline.
     pub fn await_inputs(&mut self, inputs: &[JobInput], level: u16) {
-        for input in inputs {
+        for input in inputs.iter().filter(|input| input.pin.is_none()) {
             let may_fail = |job| level >= 6 && self.after().iter().any(|it| it.job == job && it.kind.accepts_failure());
             if may_fail(input.awaited()) {
                 continue;
@@ -36,6 +36,34 @@ impl JobSpec {
     pub fn failures_accepted<'a>(&'a self, inputs: &'a [JobInput]) -> impl Iterator<Item = After> + 'a {
         let is_awaited = move |after: &After| inputs.iter().any(|input| input.awaited() == after.job);
         self.after().iter().copied().filter(move |after| after.kind.accepts_failure() && is_awaited(after))
+    }
+}
+
+/// Stands for the reading task's index in the path of an input.
+const INDEX_PLACEHOLDER: &str = "%a";
+
+impl JobInput {
+    /// The path that has the input for all reading tasks.
+    pub fn covering_path(&self) -> String {
+        let names = self.path.split('/').take_while(|name| !self.by_index || !name.contains(INDEX_PLACEHOLDER));
+        let path = names.collect::<Vec<_>>().join("/");
+        vocabulary::removal::normalized(if path.is_empty() { "." } else { &path })
+    }
+}
+
+impl Body {
+    /// What the task with this index reads. A job that is no task has index 0.
+    pub fn inputs_of_task(&self, index: u32) -> Vec<JobInput> {
+        let mut inputs = Vec::new();
+        for input in &self.inputs {
+            if !input.by_index {
+                inputs.push(input.clone());
+            } else if input.task.is_none_or(|task| task.index == index) {
+                let path = input.path.replace(INDEX_PLACEHOLDER, &index.to_string());
+                inputs.push(JobInput { path, task: None, by_index: false, ..input.clone() });
+            }
+        }
+        inputs
     }
 }
 
@@ -78,6 +106,15 @@ impl State {
         let mut readers = self.index.inputs.range((first, JobId(0))..=(last, JobId(u64::MAX)));
         let unfinished = readers.find(|(_, reader)| self.jobs.get(reader).is_some_and(|job| is_reading(&job.value)));
         unfinished.map(|(source, reader)| (*source, format!("job {reader}")))
+    }
+
+    /// The inputs of the services and unfinished jobs that read this job.
+    pub(super) fn inputs_from(&self, source: JobId) -> impl Iterator<Item = &JobInput> {
+        let services = self.index.service_inputs.range((source, String::new())..);
+        let services = services.take_while(move |(job, _)| *job == source).filter_map(|(_, it)| self.services.get(it));
+        let readers = self.index.inputs.range((source, JobId(0))..=(source, JobId(u64::MAX)));
+        let bodies = readers.filter(|(_, id)| self.may_still_run(*id)).filter_map(|(_, id)| self.bodies.get(id));
+        services.flat_map(Service::inputs).chain(bodies.flat_map(|body| &body.inputs))
     }
 
     fn pinned_inputs(&self) -> impl Iterator<Item = &JobInput> {

@@ -55,9 +55,11 @@ impl State {
         self.removals.iter().next_back().map_or(Token(0), |(token, _)| *token)
     }
 
-    /// The checkpoint sets of the jobs that the command names.
+    /// The checkpoint sets and the pins of the jobs that the command names.
     pub fn sets_to_remove<'a>(&'a self, remove: &'a RemoveFiles) -> impl Iterator<Item = (JobId, &'a CheckpointSet)> {
-        remove.jobs.iter().flat_map(|(first, last)| self.checkpoints.range(*first..=*last)).map(|(id, set)| (*id, set))
+        remove.jobs.iter().flat_map(|&(first, last)| {
+            self.checkpoints.range(first..=last).map(|(id, set)| (*id, set)).chain(self.pins_of(first, last))
+        })
     }
 
     /// Refuses a removal that is malformed, not the actor's to make, or of files that are in use.
@@ -77,7 +79,7 @@ impl State {
                 return in_use(format!("{reader} has files of job {source} as its input"));
             }
         }
-        for (id, set) in self.sets_to_remove(remove) {
+        for (id, set) in self.sets_to_remove(remove).filter(|(_, set)| set.pin.is_none()) {
             if !self.jobs.contains(&id) && self.may_still_run(id) && !self.is_held_unstarted(id) {
                 return in_use(format!("job {id} has not ended: cancel it or hold it first"));
             }
@@ -136,6 +138,8 @@ impl State {
     fn other_job_awaiting(&self, job: JobId, version: &CheckpointVersion) -> Option<JobId> {
         let nodes = version.shards.iter().filter_map(|shard| shard.target);
         let mut sets = nodes.flat_map(|node| self.checkpoints_on(node));
-        sets.find(|(other, set)| *other != job && set.get(version.id).is_some()).map(|(other, _)| other)
+        let is_heir =
+            |other: JobId, set: &CheckpointSet| other != job && set.pin.is_none() && set.get(version.id).is_some();
+        sets.find(|(other, set)| is_heir(*other, set)).map(|(other, _)| other)
     }
 }

@@ -225,7 +225,7 @@ impl State {
         let Some(next) = transition::next(phase, Trigger::Close { verdict: verdict.kind, facts }) else { return };
         let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
         self.book_attempt(lease, verdict.kind, outcome);
-        self.request_exit_version(ctx, token, lease);
+        self.request_exit_version(ctx, token, lease, outcome.is_none());
         let cause = self.write_attempt(token, lease, &verdict, evidence, &next);
         self.record_gpu_time(lease);
         if next.burns != Some(AttemptCounter::Refused) {
@@ -312,7 +312,7 @@ impl State {
         let preempted = verdict.kind == VerdictKind::Preempted;
         let loss = if preempted { self.loss(lease) } else { Loss::default() };
         // A job can resume from its persistent directory without any recorded checkpoint.
-        let is_loss_known = preempted && !(self.meta.level >= 6 && self.persists(lease.task.job));
+        let is_loss_known = preempted && !(self.meta.level >= 6 && self.may_resume_from_directory(lease.task.job));
         let job = self.jobs.get(&lease.task.job);
         let is_exact = job.is_none_or(|job| job.value.spec.shape.host == HostResources::Exact);
         let mut row = AttemptRow {

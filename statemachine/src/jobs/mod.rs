@@ -6,7 +6,6 @@ pub mod blame;
 mod clock_skew;
 pub mod gang_layout;
 mod grace;
-pub mod guests;
 pub mod idle;
 pub(crate) mod lease;
 pub mod mail;

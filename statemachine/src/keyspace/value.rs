@@ -98,7 +98,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         "submitted_clock_ms": job.submitted_clock_ms,
         "submitted_wall_ms": job.submitted_wall_ms,
     });
-    if let Some(body) = body.filter(|body| !body.persist.is_empty()) {
+    if let Some(body) = body.filter(|body| !body.persist.is_empty() && !body.persists_by_default) {
         value["persist"] = body.persist.as_str().into();
     }
     if let Some(body) = body.filter(|body| !body.ready.is_empty()) {

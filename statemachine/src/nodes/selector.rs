@@ -153,6 +153,7 @@ impl Selector {
             inputs: false,
             task_inputs: false,
             image_pins: false,
+            file_versions: false,
             readiness: false,
             server_nodes: BTreeSet::new(),
             gpu_share: None,
@@ -183,6 +184,9 @@ impl Selector {
         }
         if self.image_pins && node.has_agent_before_0_7() {
             return Some("its agent is too old to run the same version of an image as other nodes");
+        }
+        if self.file_versions && node.has_agent_before_0_7() {
+            return Some("its agent is too old for the job's inputs or persistent directory");
         }
         if self.activity_reports && node.has_old_agent() {
             return Some("its agent is too old for a job with a stall timeout");
@@ -321,7 +325,11 @@ impl fmt::Display for Selector {
             flags.push("--ready or --after ready (agent 0.4.0 or later)".to_owned());
         }
         flags.extend(self.checkpoints.then(|| "a managed checkpoint (agent 0.4.0 or later)".to_owned()));
-        flags.extend(self.persist.then(|| "--persist (agent 0.5.0 or later)".to_owned()));
+        if self.file_versions {
+            flags.push("its files (agent 0.7.0 or later)".to_owned());
+        } else if self.persist {
+            flags.push("--persist (agent 0.5.0 or later)".to_owned());
+        }
         flags.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
         flags.extend(self.gpu_share.map(|request| format!("{} (agent 0.3.0 or later)", request.size)));
         if !self.partitions.is_unrestricted() {
@@ -371,6 +379,7 @@ mod tests {
             inputs: false,
             task_inputs: false,
             image_pins: false,
+            file_versions: false,
             partitions: PartitionAccess::default(),
             readiness: false,
             server_nodes: BTreeSet::new(),

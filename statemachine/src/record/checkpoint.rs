@@ -41,6 +41,24 @@ pub struct CheckpointSet {
     /// left it. Only their work directories have those files.
     #[serde(with = "Extension::<207>")]
     pub uncopied: BTreeSet<NodeId>,
+    /// Set if this is a [pin](crate::files::pins), and not the set of a job. `persist` is then the pinned path.
+    #[serde(with = "Extension::<241>")]
+    pub pin: Option<Pin>,
+    /// The last attempt's files are intact on its nodes, but could not be saved. The job is held, so that it does not
+    /// lose them by resuming from an older version.
+    #[serde(with = "Extension::<242>")]
+    pub is_unsaved: bool,
+    /// The job has ended, and a low disk has given up a second copy. None is made again.
+    #[serde(with = "Extension::<243>")]
+    pub keeps_one_copy: bool,
+}
+
+/// Whose files a pin has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pin {
+    pub job: JobId,
+    /// It is a copy of the ended job's results, and stays as long as they do. Any other pin stays for its readers.
+    pub is_final: bool,
 }
 
 /// A job's `--constraint`, `--nodelist` and `--exclude`, and the partitions that its tenant may use.
@@ -101,6 +119,8 @@ pub enum PersistTrigger {
     Interval,
     /// The attempt has ended.
     Exit,
+    /// Another job reads the version's path, which is all that it has.
+    Pin,
 }
 
 /// One node's files in a version.
@@ -181,6 +201,23 @@ impl CheckpointLimits {
 }
 
 impl CheckpointSet {
+    /// The job whose files the set with this key has.
+    pub fn job(&self, key: JobId) -> JobId {
+        self.pin.map_or(key, |pin| pin.job)
+    }
+
+    /// The copies that each shard should have.
+    pub fn wanted_copies(&self) -> usize {
+        if self.keeps_one_copy { 1 } else { crate::files::versions::COPIES }
+    }
+
+    /// Whether its persistent directory or pinned path has all of this path.
+    pub fn covers(&self, path: &str) -> bool {
+        let path = std::path::Path::new(path);
+        !self.persist.is_empty()
+            && (self.persist == "." || path.strip_prefix(".").unwrap_or(path).starts_with(&self.persist))
+    }
+
     /// The confirmed versions, newest first.
     pub fn saved(&self) -> impl DoubleEndedIterator<Item = &CheckpointVersion> {
         self.versions.iter().rev().filter(|version| !version.is_in_progress())
@@ -230,8 +267,11 @@ impl CheckpointVersion {
         matches!(self.persist, Some(PersistTrigger::Interval | PersistTrigger::Exit))
     }
 
+    /// Whether the nodes have yet to capture it, on the leader's order: after an exit, or for a pin.
     pub fn is_pending_exit(&self) -> bool {
-        self.persist == Some(PersistTrigger::Exit) && !self.is_recovered && !self.is_captured()
+        matches!(self.persist, Some(PersistTrigger::Exit | PersistTrigger::Pin))
+            && !self.is_recovered
+            && !self.is_captured()
     }
 
     /// Whether it cannot be restored yet, and may still be given up.

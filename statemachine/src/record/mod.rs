@@ -53,7 +53,7 @@ pub use removal::*;
 use serde::{Deserialize, Serialize};
 pub use service::*;
 pub use session::*;
-pub use spec::{Body, JobSpec, SpecChange};
+pub use spec::{Body, JobSpec, Parent, Run, SpecChange};
 pub use tenant::*;
 pub use upload::*;
 pub use wording::{ACCESS_REVOKED, RELEASED, REMOVED, renamed_reason};

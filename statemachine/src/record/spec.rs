@@ -384,16 +384,57 @@ pub struct Body {
     /// Set once a node has looked up the image's tag. It has a fixed size, which the limits do not count.
     #[serde(with = "Extension::<229>")]
     pub image_pin: Option<Box<ImagePin>>,
+    /// Set for a job with a persistent directory, unless `mounts_work` is.
+    #[serde(with = "Extension::<249>")]
+    pub run: Option<Run>,
+    /// Nobody asked for `persist`, so a brief job gets a version only on demand.
+    #[serde(with = "Extension::<250>")]
+    pub persists_by_default: bool,
+    #[serde(with = "Extension::<251>")]
+    pub parent: Option<Box<Parent>>,
+}
+
+/// A job and the resubmissions that continue it, which all have the same work directory's path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    /// The job or array that began it; 0 = this one.
+    pub first: JobId,
+    /// Tells apart the runs of clusters that share their users' homes. It is set if `first` is.
+    pub suffix: u32,
+    /// The tasks that had succeeded start afresh.
+    pub skips_successes: bool,
+}
+
+/// The job from whose own directory this one was submitted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parent {
+    pub job: JobId,
+    /// The absolute path of that directory, as the parent saw it.
+    pub root: String,
+    /// Where this job starts, relative to its work directory.
+    pub directory: String,
 }
 
 /// A result of another job, which each attempt gets at the same relative path.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobInput {
     pub job: JobId,
     pub path: String,
     /// Set if `job` is one of several tasks of an array that are inputs.
     #[serde(with = "Extension::<190>")]
     pub task: Option<InputTask>,
+    /// The [pin](crate::files::pins) to read. Without one, the reader waits for the job's final files.
+    #[serde(with = "Extension::<245>")]
+    pub pin: Option<JobId>,
+    /// It is stored once on each node, and mounted.
+    #[serde(with = "Extension::<246>")]
+    pub read_only: bool,
+    /// It depends on the reading task's index; see [`Body::inputs_of_task`].
+    #[serde(with = "Extension::<247>")]
+    pub by_index: bool,
+    /// A parent's files, which replace those of the upload and of earlier inputs.
+    #[serde(with = "Extension::<248>")]
+    pub replaces: bool,
 }
 
 /// The task's files go below a directory that is named after its index.
@@ -445,7 +486,10 @@ pub struct Warning {
 impl Body {
     /// `persist`, relative to the work directory. `.` is all of it, even if the job starts in a subdirectory.
     pub fn persistent_path(&self) -> String {
-        let start = self.upload.as_ref().map_or("", |upload| &upload.directory);
+        let start = match &self.parent {
+            Some(parent) => &parent.directory,
+            None => self.upload.as_ref().map_or("", |upload| &upload.directory),
+        };
         if matches!(self.persist.as_str(), "" | ".") {
             return self.persist.clone();
         }
@@ -466,6 +510,7 @@ impl Body {
         self.cwd.len()
             + self.ready.len()
             + self.persist.len()
+            + self.parent.as_ref().map_or(0, |parent| parent.root.len() + parent.directory.len())
             + self.argv.iter().map(String::len).sum::<usize>()
             + bytes_of(&self.env)
             + self.container.size()

@@ -288,7 +288,7 @@ impl State {
         }
         for (id, body) in self.bodies.iter() {
             index.inputs.extend(body.inputs.iter().map(|input| (input.job, *id)));
-            index.guests.extend(body.host_directory().map(|directory| (directory, *id)));
+            index.runs.extend(body.continued_run().map(|first| (first, *id)));
         }
         for (key, name) in self.names.iter() {
             match key {

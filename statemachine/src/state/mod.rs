@@ -14,7 +14,6 @@ use imbl::{OrdMap, OrdSet};
 use crate::collections::ring::Ring;
 use crate::collections::table::Table;
 use crate::id::*;
-use crate::jobs::guests::OwnDirectory;
 use crate::record::event::Event;
 use crate::record::jobs::runtime_history::RuntimeHistory;
 use crate::record::*;
@@ -161,8 +160,10 @@ pub struct Index {
     pub inputs: OrdSet<(JobId, JobId)>,
     /// The job that an input names, and the service that has this input.
     pub service_inputs: OrdSet<(JobId, String)>,
-    /// A job's own directory, and the job or array in memory that runs in it.
-    pub guests: OrdSet<(OwnDirectory, JobId)>,
+    /// (first job of a run, resubmission in memory that continues it).
+    pub runs: OrdSet<(JobId, JobId)>,
+    /// (job, pin of its files).
+    pub pins: OrdSet<(JobId, JobId)>,
     /// Removals by the job or array that they name.
     pub removals: OrdSet<(JobId, Token)>,
     /// Children in `paced` that a chore has to check.
@@ -185,6 +186,8 @@ pub struct Index {
     pub checkpoint_attempts: OrdSet<(Token, JobId)>,
     /// The size of each job's newest managed checkpoint, by user.
     pub checkpoint_bytes: OrdMap<(String, JobId), u64>,
+    /// The sum of those for each user, unless it is 0.
+    pub checkpoint_totals: OrdMap<String, u128>,
 }
 
 /// Sorts by tenant, then with the latest push first.

@@ -37,6 +37,7 @@ mod federation;
 mod gpu_shares;
 mod host_resources;
 mod idle;
+mod pins;
 mod samples;
 mod servers;
 mod services;
@@ -370,6 +371,7 @@ fn record_encodings_match_the_golden_file() {
     accounting::records(&mut golden);
     uploads::records(&mut golden);
     checkpoints::records(&mut golden);
+    pins::records(&mut golden);
     services::records(&mut golden);
     access_rules::records(&mut golden);
     idle::records(&mut golden);

@@ -109,7 +109,7 @@ pub(crate) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
         Some(Phase::Leased { token }) => state.change_job(ctx, id, |state, ctx| {
             let is_owner = state.jobs.get(&id).is_some_and(|job| state.user_name(job.value.user) == ctx.actor);
             let cause = if is_owner { VerdictCause::RequeueByOwner } else { VerdictCause::Requeue };
-            let text = format!("{} {}", wording::REQUEUED_BY, ctx.actor);
+            let text = format!("{} {}", wording::REQUEUED_BY, ownership::author_name(state, ctx.actor));
             state.decide(ctx, token, Ruling::new(VerdictKind::Preempted, text).caused_by(cause))
         })?,
         Some(phase @ Phase::Retrying { .. }) => state.change_job(ctx, id, |state, _| {

@@ -66,6 +66,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     reservation::check_submission(state, ctx.actor, tenant, &spec)?;
     calendar::check_deadline(state, &spec)?;
     let parents = dependencies::check_parents(state, &spec)?;
+    state.check_run(&spec, &submit.body)?;
     ready_dependencies::reset_selector(&mut spec, !submit.body.ready.is_empty());
 
     let id = JobId(state.meta.next_job);
@@ -122,7 +123,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     state.change_job(ctx, id, |state, ctx| {
         state.jobs.insert(id, Versioned::new(ctx.rev, job));
         state.index.inputs.extend(body.inputs.iter().map(|input| (input.job, id)));
-        state.index.guests.extend(body.host_directory().map(|directory| (directory, id)));
+        state.index.runs.extend(body.continued_run().map(|first| (first, id)));
         state.bodies.insert(id, body);
         state.index.body_bytes = state.index.body_bytes.saturating_add(bytes);
         state.tenants.update(&tenant, |tenant| {

@@ -21,8 +21,10 @@ impl State {
             must(is_pinned, "checkpoint_restored", describe)?;
         }
         for (id, _) in self.jobs.iter().filter(|(_, job)| job.value.holds.checkpoint) {
-            let has_saved =
-                self.checkpoints.get(id).is_some_and(|set| set.saved().next().or(set.pending_exit()).is_some());
+            let has_saved = self
+                .checkpoints
+                .get(id)
+                .is_some_and(|set| set.is_unsaved || set.saved().next().or(set.pending_exit()).is_some());
             must(has_saved && self.lease_of(*id).is_none(), "checkpoint_restored", || {
                 format!("job {id} is held for a checkpoint that it does not need")
             })?;

@@ -139,6 +139,7 @@ impl CheckpointSet {
         self.watermark = self.versions.drain(..).map(|version| version.id).fold(self.watermark, Ord::max);
         (self.discarded, self.restore) = (self.watermark, None);
         self.uncopied.clear();
+        self.is_unsaved = false;
     }
 
     /// Drops the versions for which `error` returns a reason.
@@ -156,8 +157,9 @@ impl Index {
     pub(crate) fn add_checkpoints(&mut self, job: JobId, set: &CheckpointSet) {
         self.checkpoint_nodes.extend(set.nodes().map(|node| (node, job)));
         self.checkpoint_attempts.extend(set.versions.iter().map(|version| (version.id.token, job)));
+        self.pins.extend(set.pin.map(|pin| (pin.job, job)));
         if let Some(newest) = set.saved().next() {
-            self.checkpoint_bytes.insert((set.user.clone(), job), newest.bytes());
+            self.set_stored_bytes(&set.user, job, Some(newest.bytes()));
         }
     }
 
@@ -168,6 +170,9 @@ impl Index {
         for version in &set.versions {
             self.checkpoint_attempts.remove(&(version.id.token, job));
         }
-        self.checkpoint_bytes.remove(&(set.user.clone(), job));
+        if let Some(pin) = set.pin {
+            self.pins.remove(&(pin.job, job));
+        }
+        self.set_stored_bytes(&set.user, job, None);
     }
 }

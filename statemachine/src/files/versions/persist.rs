@@ -1,8 +1,10 @@
-//! The checkpoint version that follows each attempt of a job with `--persist`.
+//! The checkpoint version that follows an attempt of a job with a persistent directory.
 //!
 //! It is entered when the lease closes, with a pending shard for each node. The job is then held, without GPUs, until
-//! the nodes have captured their shards. If one fails to, or is [lost](super::silence), the checkpoint version is
-//! dropped, and the job resumes from an earlier one.
+//! the nodes have captured their shards. If one is [lost](super::silence), the version is dropped, and the job
+//! resumes from an earlier one. If one fails, the job stays held until its user accepts that.
+
+use vocabulary::checkpoint::BRIEF_JOB_MS;
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, Token};
@@ -31,12 +33,39 @@ impl State {
         self.body(job).is_some_and(|body| !body.persist.is_empty())
     }
 
+    /// Whether the job has asked for a persistent directory, or has stored a version of one.
+    pub(crate) fn may_resume_from_directory(&self, job: JobId) -> bool {
+        let Some(body) = self.body(job) else { return false };
+        let has_version = self.checkpoints.get(&job).is_some_and(|set| !set.versions.is_empty());
+        !body.persist.is_empty() && (!body.persists_by_default || has_version)
+    }
+
+    /// Whether the leader can order these nodes to capture an attempt's files, at any time.
+    pub fn captures_on_demand(&self, nodes: &[NodeId]) -> bool {
+        let is_able = |id: &NodeId| self.nodes.get(id).is_some_and(|node| !node.value.has_agent_before_0_7());
+        self.meta.level >= 7 && !nodes.is_empty() && nodes.iter().all(is_able)
+    }
+
+    /// Whether all of these nodes are reachable, or expected back.
+    pub fn may_all_have_files(&self, nodes: &[NodeId]) -> bool {
+        nodes.iter().all(|node| self.may_have_files(*node))
+    }
+
+    /// Whether the attempt's files can do without a version for now. A version costs ten times as much as a short task.
+    fn is_brief(&self, lease: &Lease, runs_again: bool) -> bool {
+        let ran_ms = lease.began_ms().map_or(0, |began_ms| self.meta.real_ms().saturating_sub(began_ms));
+        let nodes: Vec<NodeId> = lease.parts.iter().map(|part| part.node).collect();
+        // An older agent does not say whether a persistent directory has files.
+        let may_have_files = lease.consumed.left_files || !self.captures_on_demand(&nodes);
+        !self.may_resume_from_directory(lease.task.job) && ran_ms < BRIEF_JOB_MS && !(runs_again && may_have_files)
+    }
+
     /// Call this before the task moves on, so that the job is never schedulable in between.
-    pub(crate) fn request_exit_version(&mut self, ctx: &mut Ctx<'_>, token: Token, lease: &Lease) {
+    pub(crate) fn request_exit_version(&mut self, ctx: &mut Ctx<'_>, token: Token, lease: &Lease, runs_again: bool) {
         let job = lease.task.job;
         // A start that is reported after its timeout leaves the verdict of a failed launch, although the job ran.
         let is_known_to_have_run = self.meta.level >= 6 && has_reported_run(lease);
-        if !self.persists(job) || !(is_known_to_have_run || may_have_run(lease)) {
+        if !self.persists(job) || !(is_known_to_have_run || may_have_run(lease)) || self.is_brief(lease, runs_again) {
             return;
         }
         let set = self.checkpoints.get(&job).cloned().or_else(|| self.empty_checkpoint_set(job));
@@ -67,7 +96,8 @@ impl State {
 
     /// Why a pending version after an exit cannot be completed.
     pub(super) fn exit_interruption(&self, job: JobId, version: &CheckpointVersion) -> Option<String> {
-        if version.id.token < self.newest_token(job) {
+        // The results of an ended job may be those of an attempt before its last.
+        if version.id.token < self.newest_token(job) && (self.meta.level < 7 || self.may_still_run(job)) {
             return Some("a newer attempt has started".to_owned());
         }
         let pending = version.shards.iter().filter(|shard| shard.content == ShardContent::Pending);

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::COPIES;
 use crate::id::{JobId, NodeId};
-use crate::record::{CheckpointSet, NodeFilter, Shard, VersionId};
+use crate::record::{CheckpointSet, Job, NodeFilter, Shard, VersionId};
 use crate::state::State;
 
 /// The leader's decision about the copies of one shard.
@@ -19,14 +19,25 @@ pub struct CopyPlacement {
     pub released: Vec<NodeId>,
 }
 
+impl Job {
+    /// The nodes that may store the job's files.
+    pub fn node_filter(&self) -> NodeFilter {
+        let Some(selector) = self.spec.shape.node_selector.as_ref() else { return NodeFilter::default() };
+        NodeFilter {
+            constraint: selector.constraint.clone(),
+            only: selector.only.clone(),
+            without: selector.without.clone(),
+            persist: selector.persist,
+            partitions: selector.partitions.clone(),
+        }
+    }
+}
+
 impl State {
     /// `None` if neither the job nor its array is in memory.
     pub fn node_filter(&self, job: JobId) -> Option<NodeFilter> {
         let record = self.jobs.get(&job).or_else(|| self.jobs.get(&self.unstarted_task(job)?.0))?;
-        let Some(selector) = record.value.spec.shape.node_selector.as_ref() else { return Some(NodeFilter::default()) };
-        let (only, without) = (selector.only.clone(), selector.without.clone());
-        let (constraint, partitions) = (selector.constraint.clone(), selector.partitions.clone());
-        Some(NodeFilter { constraint, only, without, persist: selector.persist, partitions })
+        Some(record.value.node_filter())
     }
 
     /// Whether the node may receive the files of a job that has this filter and this user.
@@ -48,6 +59,19 @@ impl State {
             && !shard.holders.contains(&node)
             && !shard.failed.contains(&node)
             && shard.holders.iter().any(|holder| self.serves_checkpoints(*holder))
+    }
+
+    /// Whether the node has shards of these files, no unfinished job needs them, and another reachable node has each.
+    pub fn is_second_copy(&self, key: JobId, set: &CheckpointSet, node: NodeId) -> bool {
+        let [version] = set.versions.as_slice() else { return false };
+        let mut held = version.shards.iter().filter(|shard| shard.holders.contains(&node)).peekable();
+        let is_other = |holder: &NodeId| *holder != node && self.serves_checkpoints(*holder);
+        // The holders in a backup may be wrong.
+        let is_settled = version.was_durable && !version.is_recovered;
+        is_settled
+            && !self.is_set_in_use(key, set)
+            && held.peek().is_some()
+            && held.all(|shard| shard.holders.iter().any(is_other))
     }
 
     /// Enters a decision into the set. Reconciling the set afterwards drops a target that is not valid.

@@ -7,7 +7,7 @@ use crate::id::{JobId, NodeId};
 use crate::record::{CheckpointSet, CheckpointVersion, Shard, ShardContent, TaskOutcome, VersionId};
 use crate::state::{HOUR_MS, State};
 
-/// How long the checkpoints of an unsuccessful job are kept for a resubmission.
+/// How long the checkpoints of an unsuccessful job are kept for a resubmission, below level 7.
 const KEEP_MS: u64 = 7 * 24 * 3_600_000;
 
 impl State {
@@ -35,7 +35,11 @@ impl State {
             let is_copied = set.saved().any(|version| set.is_final(version) && version.copies(|_| true) > 0);
             set.uncopied.retain(|node| !is_copied && self.nodes.contains(node));
         }
-        if !self.may_still_run(job) {
+        if let Some(pin) = set.pin {
+            if self.age_pin(job, pin, &mut set) {
+                return None;
+            }
+        } else if !self.may_still_run(job) {
             let ended_ms = *set.ended_ms.get_or_insert(self.meta.clock_ms);
             // A data set that is read again and again must not expire between two readers.
             if self.meta.clock_ms.saturating_sub(ended_ms) >= HOUR_MS && self.needs_versions(job) {
@@ -77,13 +81,16 @@ impl State {
         Some(set)
     }
 
-    /// Whether the versions of an ended job are to be deleted. A persistent directory is a result, so its holders say
-    /// when it has expired.
+    /// Whether the versions of an ended job are to be deleted. A persistent directory is a result. Below level 7, its
+    /// holders say when it has expired.
     fn has_outlived_job(&self, job: JobId, set: &CheckpointSet, ended_ago_ms: u64) -> bool {
+        let keep_ms = if self.meta.level >= 7 { self.files_keep_ms() } else { KEEP_MS };
         if set.persist.is_empty() {
-            ended_ago_ms >= KEEP_MS || matches!(self.ended_job(job), Some((TaskOutcome::Succeeded, _)))
+            ended_ago_ms >= keep_ms || matches!(self.ended_job(job), Some((TaskOutcome::Succeeded, _)))
+        } else if self.meta.level >= 7 {
+            ended_ago_ms >= keep_ms && !self.is_pinned_input(job)
         } else {
-            ended_ago_ms >= KEEP_MS && !set.nodes().any(|node| self.nodes.contains(&node))
+            ended_ago_ms >= keep_ms && !set.nodes().any(|node| self.nodes.contains(&node))
         }
     }
 

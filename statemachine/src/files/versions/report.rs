@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use vocabulary::checkpoint::{is_checkpoint_path, size_limit_message};
 
-use super::{COPIES, MAX_VERSIONS};
+use super::MAX_VERSIONS;
 use crate::apply::MAX_GANG_NODES;
 use crate::encoding::extension::Extension;
 use crate::id::{JobId, NodeId};
@@ -26,9 +26,12 @@ pub struct JobReport {
     pub failures: Vec<(VersionId, u32, String)>,
     /// Shards that it received with the wrong digest.
     pub suspects: Vec<(VersionId, u32)>,
-    /// The job has ended, and the node would not keep its results any longer.
+    /// The job has ended, and the node would not keep its results any longer. Only logs of earlier releases have it.
     #[serde(with = "Extension::<187>")]
     pub has_expired: bool,
+    /// Those versions in `failures` whose files are intact, and would be lost by a restart.
+    #[serde(with = "Extension::<244>")]
+    pub blocks_restart: Vec<VersionId>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,8 +68,9 @@ impl State {
         if old.is_none() && set.versions.is_empty() {
             return None;
         }
+        let wanted_copies = set.wanted_copies();
         for version in &mut set.versions {
-            self.merge_report(version, node, report);
+            self.merge_report(version, wanted_copies, node, report);
         }
         let is_new = |version: &CheckpointVersion| {
             version.is_captured()
@@ -82,6 +86,15 @@ impl State {
             set.clear();
             set.warning.clear();
         }
+        let awaited_exit = old.and_then(CheckpointSet::pending_exit).and_then(|version| set.get(version.id));
+        let max_bytes = self.meta.settings.planning.checkpoints.max_bytes();
+        set.is_unsaved |= self.meta.level >= 7
+            && set.pin.is_none()
+            && awaited_exit.is_some_and(|exit| {
+                let has_failed =
+                    report.blocks_restart.contains(&exit.id) && self.capture_error(exit, node, report).is_some();
+                has_failed || exit.is_captured() && exit.bytes() > max_bytes
+            });
         let user = set.user.clone();
         set.reject(|version| match is_new(version) {
             // The old cluster has checked the limits, and the usage in the backup is out of date.
@@ -146,7 +159,7 @@ impl State {
                 Some(PersistTrigger::Interval) if !is_busy && shard.content == ShardContent::Pending => {
                     (path, step) = set.recorded();
                 }
-                Some(PersistTrigger::Interval | PersistTrigger::Exit) => return,
+                Some(PersistTrigger::Interval | PersistTrigger::Exit | PersistTrigger::Pin) => return,
             }
             if self.is_before_restore(id.token) && set.first_since_restore.token < id.token {
                 set.first_since_restore = id;
@@ -173,7 +186,7 @@ impl State {
         );
     }
 
-    fn merge_report(&self, version: &mut CheckpointVersion, node: NodeId, report: &JobReport) {
+    fn merge_report(&self, version: &mut CheckpointVersion, wanted_copies: usize, node: NodeId, report: &JobReport) {
         let (id, is_recovered) = (version.id, version.is_recovered);
         for index in report.shards.iter().filter(|it| is_recovered && it.version == id).flat_map(|it| &it.empty_shards)
         {
@@ -187,7 +200,9 @@ impl State {
             let is_copy =
                 |it: &&ShardReport| (it.version, it.index) == (id, index) && it.content != ShardContent::Pending;
             let copy = report.shards.iter().find(is_copy).map(|copy| copy.content);
-            if let Some(content) = copy.filter(|content| self.accepts_copy(is_recovered, shard, node, *content)) {
+            if let Some(content) =
+                copy.filter(|content| self.accepts_copy(is_recovered, wanted_copies, shard, node, *content))
+            {
                 if !shard.content.is_sealed() {
                     shard.content = content;
                 }
@@ -213,14 +228,22 @@ impl State {
         }
     }
 
-    fn accepts_copy(&self, is_recovered: bool, shard: &Shard, node: NodeId, content: ShardContent) -> bool {
+    fn accepts_copy(
+        &self,
+        is_recovered: bool,
+        wanted_copies: usize,
+        shard: &Shard,
+        node: NodeId,
+        content: ShardContent,
+    ) -> bool {
         let is_holder = shard.holders.contains(&node);
         let is_expected = is_holder || is_recovered || shard.target == Some(node);
         match (shard.content, content) {
             // The agent restarted before it had recorded the seal.
             (ShardContent::Sealed { .. }, ShardContent::Captured { .. }) => is_holder || is_recovered,
             (ShardContent::Sealed { .. } | ShardContent::Empty, _) => {
-                let is_needed = shard.holders.iter().filter(|node| self.serves_checkpoints(**node)).count() < COPIES;
+                let is_needed =
+                    shard.holders.iter().filter(|node| self.serves_checkpoints(**node)).count() < wanted_copies;
                 content == shard.content && (is_expected || is_needed)
             }
             // Nodes can only know of an unsealed shard by having captured it.
@@ -246,9 +269,13 @@ impl State {
         let limits = self.meta.settings.planning.checkpoints;
         let others = self.checkpoint_usage(user).filter(|(other, _)| *other != job && self.needs_versions(*other));
         if version.nonempty_shards().next().is_none() {
-            Some("no node has that path".to_owned())
+            // Whoever asked for a pin must be able to tell that from a failure.
+            (version.persist != Some(PersistTrigger::Pin)).then(|| "no node has that path".to_owned())
         } else if version.bytes() > limits.max_bytes() {
             Some(size_limit_message(limits.max_bytes()))
+        } else if self.meta.level >= 7 {
+            // The quota makes new jobs wait, and costs a running one no save.
+            None
         } else if others.map(|(_, bytes)| bytes).fold(version.bytes(), u64::saturating_add) > limits.quota_bytes() {
             Some(format!(
                 "{user}'s jobs would exceed the quota of {} MiB (ares policy set --checkpoint-quota)",

@@ -39,7 +39,7 @@ impl State {
         };
         self.may_still_run(job)
             && self.lease_of(job).is_none()
-            && (set.pending_exit().is_some() || self.awaited_version(set).is_some() || lacks_copy())
+            && (set.is_unsaved || set.pending_exit().is_some() || self.awaited_version(set).is_some() || lacks_copy())
     }
 
     /// Derives the job's hold and its need for a new agent from its set. [`State::change_job`] calls it.
@@ -82,8 +82,13 @@ impl State {
         self.checkpoints.get(&job)?.restore.as_ref().filter(|restore| restore.token == token)
     }
 
-    /// Gives up the job's versions if none can be restored.
+    /// Gives up the files that could not be saved, or else the job's versions if none can be restored.
     pub(crate) fn start_over(&mut self, ctx: &mut Ctx<'_>, job: JobId) {
+        if let Some(set) = self.checkpoints.get(&job)
+            && set.is_unsaved
+        {
+            return self.store_checkpoints(ctx, job, Some(CheckpointSet { is_unsaved: false, ..set.clone() }));
+        }
         let Some(lost) = self.unavailable_checkpoint(job) else { return };
         let warning = format!("{} was unavailable, and {} released the job to start over", lost.name(), ctx.actor);
         // Beside a persistent directory, the job may have recorded a checkpoint on shared storage, which is not lost.
@@ -94,7 +99,11 @@ impl State {
     }
 
     /// The sets from which a resubmission of this job or array resumes.
-    pub fn resumable_checkpoints(&self, original: JobId) -> impl Iterator<Item = &CheckpointSet> {
+    pub fn resumable_checkpoints(
+        &self,
+        original: JobId,
+        skips_successes: bool,
+    ) -> impl Iterator<Item = &CheckpointSet> {
         let outcome = |id: JobId| {
             let in_memory = self.jobs.get(&id).map(|job| &job.value).and_then(|job: &Job| job.ended.as_ref());
             in_memory.map(|end| end.outcome).or_else(|| Some(self.ended_job(id)?.0))
@@ -103,7 +112,7 @@ impl State {
         let sets = self.checkpoints.range(original..).take_while(move |(_, set)| set.task.0 == original);
         let is_resumable = move |id: JobId, set: &CheckpointSet| {
             let has_version = set.saved().next().or(set.pending_exit()).is_some();
-            has_version && (!set.persist.is_empty() || outcome(id) != Some(TaskOutcome::Succeeded))
+            has_version && (!set.persist.is_empty() && !skips_successes || outcome(id) != Some(TaskOutcome::Succeeded))
         };
         sets.filter(move |(id, set)| is_resumable(**id, set)).map(|(_, set)| set)
     }

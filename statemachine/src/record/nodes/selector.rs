@@ -67,6 +67,9 @@ pub struct Selector {
     /// Only nodes whose agent runs the pinned version of an image that is named by a tag.
     #[serde(with = "Extension::<230>")]
     pub image_pins: bool,
+    /// Only nodes whose agent knows runs, parents, pins and read-only inputs.
+    #[serde(with = "Extension::<252>")]
+    pub file_versions: bool,
 }
 
 /// The site's partitions as one tenant sees them. Both lists are empty if it may use all of them.

@@ -117,6 +117,9 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("planning.checkpoints", &Planning { checkpoints, ..Planning::default() });
     let policy = SetPolicy { checkpoint_size_mib: Some(1), checkpoint_quota_mib: Some(2), ..SetPolicy::default() };
     golden.record("set_policy.checkpoints", &policy);
+    golden.record("planning.keep_files", &Planning { keep_files_ms: 1, agents_keep_ms: 2, ..Planning::default() });
+    let policy = SetPolicy { keep_files_ms: Some(1), agents_keep_ms: Some(2), ..SetPolicy::default() };
+    golden.record("set_policy.keep_files", &policy);
     let (only, without) = (["n1".to_owned()].into(), ["n2".to_owned()].into());
     let (constraint, partitions) = ("rack=r1".parse().unwrap(), super::access_rules::partition_access());
     let allowed_nodes = Some(NodeFilter { constraint, only, without, persist: true, partitions });

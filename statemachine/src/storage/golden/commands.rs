@@ -84,6 +84,8 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::RollbackService { .. } => "rollback_service",
         Command::ControlJob(_) => "control_job",
         Command::RemoveFiles(_) => "remove_files",
+        Command::CaptureFiles(_) => "capture_files",
+        Command::ReleaseCopies { .. } => "release_copies",
         Command::PinImage { .. } => "pin_image",
         Command::RecordFencingFailure { .. } => "record_fencing_failure",
     }
@@ -347,6 +349,8 @@ pub(super) fn commands() -> Vec<Command> {
         })),
         super::updates::set_reservation(),
         super::checkpoints::remove_files(),
+        super::pins::capture_files(),
+        Command::ReleaseCopies { node: NodeId(3), sets: vec![JobId(300)] },
         Command::PinImage { token: Token(300), pin: super::updates::image_pin() },
         Command::RecordFencingFailure { node: NodeId(300) },
     ]
