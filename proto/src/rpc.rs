@@ -119,6 +119,9 @@ impl Rpc {
             | Rpc::JobsPreviewJob
             // The handler requires the job's user or an admin.
             | Rpc::JobsPermitSteps
+            // The handler requires the right to read the job's files.
+            | Rpc::JobsPinFiles
+            | Rpc::JobsAwaitRemoval
             | Rpc::LocksOpenSession
             | Rpc::LocksKeepAlive
             | Rpc::LocksEndSession

@@ -66,6 +66,11 @@ impl Replica {
     /// Raises the group to `level`. Refused if a member does not answer, or its program is too old. A lower level than
     /// the group's changes nothing.
     pub async fn raise_level(&self, level: u16) -> Result<(), LevelError> {
+        self.raise_level_with(level, None).await
+    }
+
+    /// Like [`Replica::raise_level`]. The entry that raises the level has the command `first`.
+    pub(crate) async fn raise_level_with(&self, level: u16, first: Option<Command>) -> Result<(), LevelError> {
         if level > LEVEL {
             let what = format!("level {level} was requested, but the leader supports only {LEVEL}: upgrade it first");
             return Err(LevelError::TooOld(what));
@@ -78,6 +83,9 @@ impl Replica {
         let known = self.known_levels().await;
         if let Some(what) = known.iter().find_map(|replica| too_old(replica, level)) {
             return Err(LevelError::TooOld(what));
+        }
+        if let Some(body) = first {
+            self.proposer().propose_at(Cmd { request: None, actor: String::new(), body }, level).await?;
         }
         for (replica, knows) in known.into_iter().filter_map(|replica| Some((replica.id, replica.level?))) {
             // A replica that is downgraded later can read this command, and stops at the level that its entry names.

@@ -7,12 +7,12 @@ use std::path::{Component, Path};
 use proto::{error, reason, v1};
 use statemachine::auth::redaction::Reader;
 use statemachine::command::SubmitJob;
-use statemachine::jobs::guests::OwnDirectory;
-use statemachine::record::{Array, AttemptRow, Body, Job, Task};
+use statemachine::record::{Array, AttemptRow, Body, Job, Parent, Shard, Task};
 use statemachine::spec::{InputTask, JobInput};
-use statemachine::{JobId, NodeId, State, TaskKey, Token};
+use statemachine::{JobId, NodeId, State, TaskKey};
 use tonic::{Request, Response, Status};
-use vocabulary::removal::{is_everything, is_removed, normalized};
+use vocabulary::checkpoint::is_checkpoint_path;
+use vocabulary::removal::{EVERYTHING, is_everything, is_removed, normalized};
 
 use super::Api;
 use super::jobs::history::HistoryReadError;
@@ -20,11 +20,11 @@ use super::requests::FieldErrors;
 use crate::auth::authenticate::Person;
 use crate::auth::node_certificates::CallingMachine;
 use crate::files::inputs::tree_name;
-use crate::files::versions::persist::{last_run, stale_input_error, version_with_input};
+use crate::files::versions::persist::{last_run, stale_input_error};
 use crate::files::versions::sync::readable_shards;
 
 const FIELD: &str = "inputs";
-const MAX_INPUTS: usize = 64;
+pub(super) const MAX_INPUTS: usize = 64;
 /// Beside those: the tasks of arrays, each of which counts once for every path.
 const MAX_TASK_INPUTS: usize = 2_000;
 const MAX_PATH_BYTES: usize = 1_024;
@@ -35,25 +35,65 @@ impl v1::inputs_server::Inputs for Api {
     async fn locate(&self, request: Request<v1::LocateInputRequest>) -> Result<Response<v1::LocateInputReply>, Status> {
         let machine = CallingMachine::from_request(&request);
         let v1::LocateInputRequest { job_id, node_id, input, shard } = request.into_inner();
-        let (state, id) = (self.read(v1::ReadMode::Linearizable as i32).await?, JobId(job_id));
-        let input = input.unwrap_or_default();
-        let (context, node) = (self.context()?, NodeId(node_id));
-        let is_target = machine.check(&state, node).is_ok() && context.inventory().inputs.is_target(node, id);
-        let is_named = |named: &JobInput| named.job.0 == input.job_id && named.path == input.path;
-        let is_needed = (is_target || machine.jobs(&state).is_none_or(|placed| placed.contains(&id)))
-            && state.body(id).is_some_and(|body| body.inputs.iter().any(is_named));
-        // A partner's job names no user of this cluster.
-        let Some(reader) = state.jobs.get(&id).filter(|job| is_needed && job.value.origin().is_none()) else {
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let id = JobId(job_id);
+        let node = NodeId(node_id);
+        let is_target = machine.check(&state, node).is_ok() && self.context()?.inventory().inputs.is_target(node, id);
+        let is_placed = is_target || machine.jobs(&state).is_none_or(|placed| placed.contains(&id));
+        let Some((reader, input)) = named_input(&state, id, &input.unwrap_or_default()).filter(|_| is_placed) else {
             return Err(error::refusal(reason::NOT_FOUND, format!("the caller runs no job {id} with this input")));
         };
-        let (job, attempt) = self.read_with_repair(|| ready(self.results(&state, JobId(input.job_id)))).await?;
-        let user = state.user_name(reader.value.user);
+        let (job, _) = self.read_with_repair(|| ready(self.records(&state, input.job))).await?;
+        let user = state.user_name(reader.user);
         let as_reader = Reader { name: user, role: state.role_of(user) };
-        let right = state.read_right(as_reader, job.tenant, Some((JobId(input.job_id), job.user)));
-        if self.replica.is_secure() && right.is_none() {
+        if self.replica.is_secure() && state.read_right(as_reader, job.tenant, Some((input.job, job.user))).is_none() {
             return Err(error::refusal(reason::NOT_OWNER, format!("{user} may no longer read that job's files")));
         }
-        let mut removed_paths = Vec::from_iter(state.removed_paths(JobId(input.job_id), &job, attempt.token));
+        let reply = match input.pin {
+            Some(pin) => self.locate_pin(&state, node, pin),
+            None => self.locate_results(&state, node, &input, shard).await,
+        };
+        reply.map(Response::new)
+    }
+
+    async fn list_pinned(&self, request: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {
+        self.list_kept_jobs(request.into_inner()).await.map(Response::new)
+    }
+}
+
+impl Api {
+    fn locate_pin(&self, state: &State, node: NodeId, pin: JobId) -> Result<v1::LocateInputReply, Status> {
+        let stored = state.checkpoints.get(&pin).and_then(|set| Some((set, set.saved().next()?)));
+        let Some((set, version)) = stored else {
+            return Err(error::refusal(reason::NOT_FOUND, "the pinned version has expired, or was removed"));
+        };
+        let may_exist = |shard: &Shard| {
+            shard.holders.iter().any(|holder| shard.content.is_sealed() || state.may_all_have_files(&[*holder]))
+        };
+        if !version.nonempty_shards().all(may_exist) {
+            return Err(error::refusal(reason::NOT_FOUND, "the pinned version was lost with its node"));
+        }
+        let source = |tree, holder| self.tree_source(state, tree, holder, node).ok();
+        Ok(v1::LocateInputReply {
+            shards: version.shards.len() as u32,
+            persisted: readable_shards(state, node, (pin, set, version), &source),
+            removed_paths: version.removed.iter().cloned().collect(),
+            content_key: format!("{}-{}", version.id.token, version.id.sequence),
+            ..Default::default()
+        })
+    }
+
+    /// The work directory that has this shard of an ended job's results, and the copies that stand in for it.
+    async fn locate_results(
+        &self,
+        state: &State,
+        node: NodeId,
+        input: &JobInput,
+        shard: u32,
+    ) -> Result<v1::LocateInputReply, Status> {
+        let context = self.context()?;
+        let (job, attempt) = self.read_with_repair(|| ready(self.results(state, input.job))).await?;
+        let mut removed_paths = Vec::from_iter(state.removed_paths(input.job, &job, attempt.token));
         if is_everything(&removed_paths) {
             return Err(error::refusal(reason::NOT_FOUND, "that job's files were removed"));
         }
@@ -67,50 +107,40 @@ impl v1::inputs_server::Inputs for Api {
         let may_have_copies = !holders.is_empty() || context.now_ms() < COPIES_REPORTED_AFTER_MS;
         holders.retain(|holder| state.serves_checkpoints(*holder));
         holders.sort_by_key(|holder| *holder != node);
-        let copy = |holder| self.tree_source(&state, stored.clone(), holder, node);
+        let copy = |holder| self.tree_source(state, stored.clone(), holder, node);
         let copies = holders.into_iter().map(copy).collect::<Result<_, _>>()?;
-        let named = state
-            .body(id)
-            .and_then(|body| body.inputs.iter().find(|it| (it.job.0, &it.path) == (input.job_id, &input.path)));
-        let version = named.and_then(|named| version_with_input(&state, named, attempt.token));
-        removed_paths.extend(version.iter().flat_map(|(_, version)| version.removed.iter().cloned()));
-        let source_of = |tree, holder| self.tree_source(&state, tree, holder, node).ok();
-        let persisted =
-            version.map(|(set, it)| readable_shards(&state, node, (JobId(input.job_id), set, it), &source_of));
-        let tree = v1::Tree { token: attempt.token.0, path: input.path, name: String::new() };
-        let source = match self.tree_source(&state, tree, *holder, node) {
+
+        let mut persisted = None;
+        if let Some((key, set, version)) = state.final_version(input.job, attempt.token, &input.path)
+            && !version.is_in_progress()
+        {
+            let source = |tree, holder| self.tree_source(state, tree, holder, node).ok();
+            persisted = Some(readable_shards(state, node, (key, set, version), &source));
+            removed_paths.extend(version.removed.iter().cloned());
+        }
+        let tree = v1::Tree { token: attempt.token.0, path: input.path.clone(), name: String::new() };
+        let source = match self.tree_source(state, tree, *holder, node) {
             _ if persisted.is_some() && !state.serves_checkpoints(*holder) => None,
             Err(_) if may_have_copies => None,
             Err(gone) => {
-                let stale = stale_input_error(&state, JobId(input.job_id));
+                let stale = stale_input_error(state, input.job);
                 return Err(stale.map_or(gone, |message| error::refusal(reason::NOT_FOUND, message)));
             }
             Ok(source) => Some(source),
         };
-        let (shards, persisted) = (attempt.nodes.len() as u32, persisted.unwrap_or_default());
-        Ok(Response::new(v1::LocateInputReply { source, shards, copies, persisted, removed_paths }))
-    }
-
-    async fn list_pinned(&self, request: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {
-        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
-        let v1::PinnedJobs { mut job_ids, tokens } = request.into_inner();
-        let mut tokens = tokens.into_iter().map(Token);
-        job_ids.retain(|id| self.has_guest(&state, JobId(*id), tokens.next()) || state.is_pinned_input(JobId(*id)));
-        Ok(Response::new(v1::PinnedJobs { job_ids, tokens: Vec::new() }))
-    }
-}
-
-impl Api {
-    /// Only a guest of the job's own user counts, or anybody could keep a disk full. Without the job's record, any does.
-    fn has_guest(&self, state: &State, id: JobId, attempt: Option<Token>) -> bool {
-        let directories = attempt.map(OwnDirectory::OfAttempt).into_iter().chain([OwnDirectory::Persistent(id)]);
-        let mut guests = directories.flat_map(|directory| state.guests(directory, directory));
-        guests.any(|(.., user)| self.records(state, id).ok().is_none_or(|(host, _)| host.user == user))
+        Ok(v1::LocateInputReply {
+            source,
+            shards: attempt.nodes.len() as u32,
+            copies,
+            persisted: persisted.unwrap_or_default(),
+            removed_paths,
+            content_key: attempt.token.to_string(),
+        })
     }
 
     /// Refuses inputs that the submitter could not fetch, and jobs that cannot have results.
     pub(super) async fn check_inputs(&self, person: Option<&Person>, inputs: &[JobInput]) -> Result<(), Status> {
-        for JobInput { job: id, path, .. } in inputs {
+        for JobInput { job: id, path, pin, replaces, .. } in inputs {
             let id = *id;
             let state = self.replica.state();
             let array = state.unstarted_task(id).map(|(array, _)| array);
@@ -122,7 +152,14 @@ impl Api {
                     FIELD,
                     format!("job {id} is an array; name at most {MAX_TASK_INPUTS} of its tasks, such as {id}_{first}"),
                 );
-            } else if !body.cwd.is_empty() {
+            } else if let Some(pin) = pin {
+                let set =
+                    state.checkpoints.get(pin).filter(|set| set.pin.is_some_and(|pin| pin.job == id && !pin.is_final));
+                if !set.is_some_and(|set| set.covers(path) && set.saved().next().is_some()) {
+                    fields
+                        .refuse(FIELD, format!("the pinned version of {id}:{path} has expired; name the input again"));
+                }
+            } else if !body.cwd.is_empty() && !replaces {
                 fields.refuse(FIELD, format!("job {id} runs in {:?}; read its files there", body.cwd));
             } else if state.removals_of(id, &job).next().is_some()
                 && let Ok((_, attempt)) = self.results(&state, id)
@@ -154,7 +191,7 @@ impl Api {
                 reruns.arrays.push((job.spec.again_of(), id, tasks.clone()));
             }
         }
-        for input in &mut submit.body.inputs {
+        for input in submit.body.inputs.iter_mut().filter(|input| input.pin.is_none()) {
             let old = input.awaited();
             let position = match input.task {
                 Some(task) => (task.array, Some(task.index)),
@@ -196,6 +233,20 @@ impl Api {
     }
 }
 
+/// The reader's record, and its input that an agent asks for. A partner's job has none, since it names no user of this
+/// cluster.
+fn named_input<'a>(state: &'a State, id: JobId, asked: &v1::JobInput) -> Option<(&'a Job, JobInput)> {
+    let reader = &state.jobs.get(&id)?.value;
+    if reader.origin().is_some() {
+        return None;
+    }
+    let inputs = state.body(id)?.inputs_of_task(reader.element().map_or(0, |element| element.index));
+    let is_asked = |input: &JobInput| {
+        input.job.0 == asked.job_id && input.path == asked.path && input.pin.map_or(0, |pin| pin.0) == asked.pin
+    };
+    Some((reader, inputs.into_iter().find(is_asked)?))
+}
+
 /// The new jobs of a resubmission.
 #[derive(Default)]
 struct Reruns {
@@ -228,7 +279,12 @@ impl Reruns {
     }
 }
 
-pub(super) fn from_proto(inputs: Vec<v1::JobInput>, cwd: &str, fields: &mut FieldErrors) -> Vec<JobInput> {
+pub(super) fn from_proto(
+    inputs: Vec<v1::JobInput>,
+    cwd: &str,
+    array: Option<&Array>,
+    fields: &mut FieldErrors,
+) -> Vec<JobInput> {
     let of_tasks = inputs.iter().filter(|input| input.task.is_some()).count();
     if inputs.len() - of_tasks > MAX_INPUTS {
         fields.refuse(FIELD, format!("{} entries; at most {MAX_INPUTS}", inputs.len() - of_tasks));
@@ -249,21 +305,56 @@ pub(super) fn from_proto(inputs: Vec<v1::JobInput>, cwd: &str, fields: &mut Fiel
     if !inputs.iter().all(|input| is_valid(&input.path)) {
         fields.refuse(FIELD, format!("each path must be relative, without .., and have 1 to {MAX_PATH_BYTES} bytes"));
     }
-    let task = |task: v1::InputTask| InputTask {
+    if inputs.iter().any(|input| input.read_only && normalized(&input.path) == EVERYTHING) {
+        fields.refuse(FIELD, "a read-only input must name a path, since the job's own directory is writable");
+    }
+    if array.is_none() && inputs.iter().any(|input| input.by_index) {
+        fields.refuse(FIELD, "%a needs an array or a sweep");
+    }
+    inputs.into_iter().map(input_from_proto).collect()
+}
+
+fn input_from_proto(input: v1::JobInput) -> JobInput {
+    let v1::JobInput { job_id, path, task, pin, read_only, by_index, replaces } = input;
+    let task = task.map(|task| InputTask {
         array: JobId(task.array_job_id),
         index: task.index,
         awaited: JobId(task.awaited_job_id),
-    };
-    let input = |it: v1::JobInput| JobInput { job: JobId(it.job_id), path: it.path, task: it.task.map(task) };
-    inputs.into_iter().map(input).collect()
+    });
+    let pin = if pin == 0 { None } else { Some(JobId(pin)) };
+    JobInput { job: JobId(job_id), path, task, pin, read_only, by_index, replaces }
 }
 
-pub(super) fn to_proto(body: &Body) -> Vec<v1::JobInput> {
-    let task = |task: InputTask| v1::InputTask {
+pub(super) fn to_proto(inputs: &[JobInput]) -> Vec<v1::JobInput> {
+    inputs.iter().cloned().map(input_to_proto).collect()
+}
+
+fn input_to_proto(input: JobInput) -> v1::JobInput {
+    let JobInput { job, path, task, pin, read_only, by_index, replaces } = input;
+    let task = task.map(|task| v1::InputTask {
         array_job_id: task.array.0,
         index: task.index,
         awaited_job_id: task.awaited.0,
-    };
-    let input = |it: &JobInput| v1::JobInput { job_id: it.job.0, path: it.path.clone(), task: it.task.map(task) };
-    body.inputs.iter().map(input).collect()
+    });
+    v1::JobInput { job_id: job.0, path, task, pin: pin.map_or(0, |pin| pin.0), read_only, by_index, replaces }
+}
+
+pub(super) fn read_parent(parent: v1::Parent, cwd: &str, fields: &mut FieldErrors) -> Box<Parent> {
+    const FIELD: &str = "body.parent";
+    let v1::Parent { job_id, root, directory } = parent;
+    if !cwd.is_empty() {
+        fields.refuse(FIELD, "cannot be combined with a working directory on the node");
+    }
+    if !root.strip_prefix('/').is_some_and(|rest| rest != EVERYTHING && is_checkpoint_path(rest)) {
+        fields.refuse(FIELD, "root must be an absolute path without . or ..");
+    }
+    if !directory.is_empty() && (directory == EVERYTHING || !is_checkpoint_path(&directory)) {
+        fields.refuse(FIELD, "directory must be a relative path without . or ..");
+    }
+    Box::new(Parent { job: JobId(job_id), root, directory })
+}
+
+pub(super) fn parent_to_proto(body: &Body) -> Option<v1::Parent> {
+    let Parent { job, root, directory } = body.parent.as_deref().cloned()?;
+    Some(v1::Parent { job_id: job.0, root, directory })
 }

@@ -11,7 +11,9 @@ pub(super) mod history;
 mod kill;
 mod lease_extension;
 mod notes;
+pub(super) mod own_directory;
 mod pagination;
+mod pin_files;
 pub(super) mod planned_starts;
 mod remove_files;
 pub(super) mod resource_update;
@@ -124,6 +126,18 @@ impl v1::jobs_server::Jobs for Api {
     ) -> Result<Response<v1::RemoveFilesReply>, Status> {
         let (person, request) = requests::split_caller(request);
         self.remove_job_files(person.as_ref(), request).await.map(Response::new)
+    }
+
+    async fn await_removal(
+        &self,
+        request: Request<v1::AwaitRemovalRequest>,
+    ) -> Result<Response<v1::AwaitRemovalReply>, Status> {
+        self.await_nodes_removal(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn pin_files(&self, request: Request<v1::PinFilesRequest>) -> Result<Response<v1::PinFilesReply>, Status> {
+        let (person, request) = requests::split_caller(request);
+        self.pin_job_files(person.as_ref(), request).await.map(Response::new)
     }
 
     async fn hold_job(&self, request: Request<v1::SteerJobRequest>) -> Result<Response<v1::SteerJobReply>, Status> {

@@ -18,7 +18,7 @@ use statemachine::spec::{
 use statemachine::{JobId, LEVEL, State};
 use tonic::Status;
 
-use super::jobs::attachments;
+use super::jobs::{attachments, own_directory};
 use super::requests::FieldErrors;
 use super::{inputs, uploads};
 
@@ -83,6 +83,7 @@ pub(super) fn submit(job: v1::JobSpec, pins_images: bool) -> Result<SubmitJob, S
         attached,
         upload,
         inputs,
+        parent,
         // Read by `container`.
         mounts: _,
         workdir: _,
@@ -148,7 +149,14 @@ pub(super) fn submit(job: v1::JobSpec, pins_images: bool) -> Result<SubmitJob, S
     }
     let attached = attachments::from_proto(attached, &mut fields);
     let upload = upload.map(|upload| uploads::from_proto(upload, &cwd, &mut fields));
-    let inputs = inputs::from_proto(inputs, &cwd, &mut fields);
+    let parent = parent.map(|parent| inputs::read_parent(parent, &cwd, &mut fields));
+    let mut inputs = inputs::from_proto(inputs, &cwd, spec.array(), &mut fields);
+    for input in &mut inputs {
+        input.replaces |= parent.as_ref().is_some_and(|parent| parent.job == input.job) && !input.read_only;
+    }
+    if parent.is_some() || inputs.iter().any(|input| input.pin.is_some() || input.read_only) {
+        spec.shape.node_selector.get_or_insert_default().file_versions = true;
+    }
     if !inputs.is_empty() {
         spec.await_inputs(&inputs, LEVEL);
         let nodes = spec.shape.node_selector.get_or_insert_default();
@@ -199,6 +207,10 @@ pub(super) fn submit(job: v1::JobSpec, pins_images: bool) -> Result<SubmitJob, S
             mounts_work: !persist.is_empty(),
             image_pin: None,
             persist,
+            // `own_directory::begin_run` sets these two.
+            run: None,
+            persists_by_default: false,
+            parent,
         },
         hold,
         priority_class,
@@ -500,7 +512,8 @@ pub(super) fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>
             stall_pattern: body.stall_pattern().to_owned(),
             stall_file: body.stall_file().to_owned(),
             ready: body.ready.clone(),
-            persist: body.persist.clone(),
+            persist: if body.persists_by_default { String::new() } else { body.persist.clone() },
+            parent: inputs::parent_to_proto(body),
             auto_rank_variables: body.auto_rank_variables,
             mounts: mounts(&body.container),
             workdir: body.container.workdir.clone(),
@@ -508,7 +521,7 @@ pub(super) fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>
             terminal: body.terminal,
             warning: warning(body),
             attached: body.attached.as_deref().map(attachments::to_proto),
-            inputs: inputs::to_proto(body),
+            inputs: inputs::to_proto(&body.inputs),
             upload: body.upload.as_deref().map(uploads::to_proto),
         }),
         hold: false,
@@ -539,8 +552,14 @@ pub(super) fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>
             .flatten()
             .map(|(of, count)| (of.clone(), *count))
             .collect(),
-        explicit_options: Vec::new(),
+        explicit_options: shown_explicit_options(spec, body),
     }
+}
+
+/// Tells a job whose directory does not persist from one that has the default.
+fn shown_explicit_options(spec: &JobSpec, body: Option<&Body>) -> Vec<String> {
+    let is_turned_off = body.is_some_and(|body| body.persist.is_empty() && own_directory::suits_default(spec, body));
+    if is_turned_off { vec![own_directory::PERSIST_OPTION.to_owned()] } else { Vec::new() }
 }
 
 fn names(env: &BTreeMap<String, String>) -> HashMap<String, String> {

@@ -1,32 +1,27 @@
 //! Keeps a second copy of the results that jobs read with `--input`.
 //!
-//! A job needs its inputs for every restart, so they must outlive a node if its checkpoint does. An input is copied once
-//! its reader has a checkpoint, or once the node that produced it is out of service. All readers share the copies.
+//! A job needs its inputs for every restart, so they must outlive a node if its checkpoint does. An input gets a
+//! [version](super::captures) once its reader has a checkpoint or is a service, or once the node that produced it is out of
+//! service. All readers share it.
 //!
-//! None of this is replicated. The agents report their copies in each sync, and a new leader starts from those reports.
+//! The previous release's nodes cannot capture on demand. They store plain copies of inputs instead, and report them in
+//! each sync. None of that is replicated, so a new leader starts from those reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::{self, SnapshotPhase};
 use statemachine::files::versions::COPIES;
-use statemachine::record::{AttemptRow, Job, Task};
+use statemachine::record::Job;
 use statemachine::spec::JobInput;
 use statemachine::storage::StateImage;
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 use vocabulary::checkpoint::INPUT_PREFIX;
 
-use super::versions::persist::{last_run, version_with_input};
-use super::versions::placement::{is_in_service, spread};
+use super::captures::{Origin, Results, can_order};
+use super::versions::placement::{is_in_service, spread, stalled_shard};
 
 /// How long a node that failed to store an input is passed over. A try may have filled its disk.
 const RETRY_DELAY_MS: u64 = 600_000;
-
-/// The attempt whose work directories hold a job's results.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
-    pub token: Token,
-    pub nodes: Vec<NodeId>,
-}
 
 /// One input of an unfinished job or array.
 #[derive(Clone, Copy)]
@@ -71,7 +66,7 @@ pub fn tree_name(token: Token, path: &str) -> String {
 }
 
 /// The inputs of unfinished jobs and arrays, with their readers, and then those of services. A service may have no job,
-/// so the input's own job stands for it.
+/// so the input's own job stands for it. A pinned input is left out, since its pin has all the copies that it needs.
 fn inputs_in_use(state: &State) -> impl Iterator<Item = (JobId, &JobInput)> {
     let unfinished = state.index.inputs.iter().filter(|(_, reader)| state.may_still_run(*reader));
     let of_jobs = unfinished.flat_map(|&(source, reader)| {
@@ -79,23 +74,12 @@ fn inputs_in_use(state: &State) -> impl Iterator<Item = (JobId, &JobInput)> {
         inputs.filter(move |input| input.job == source).map(move |input| (reader, input))
     });
     let of_services = state.services.iter().flat_map(|(_, service)| service.inputs());
-    of_jobs.chain(of_services.map(|input| (input.job, input)))
+    of_jobs.chain(of_services.map(|input| (input.job, input))).filter(|(_, input)| input.pin.is_none())
 }
 
 /// Reads the history if the job is no longer in memory. `None` if that fails, or the job has not ended.
 pub fn find_origin(state: &State, image: Option<&StateImage>, id: JobId) -> Option<Option<Origin>> {
-    let origin = |job: &Job, task: Option<&Task>| {
-        let AttemptRow { token, nodes, .. } = last_run(job, task?)?;
-        (!nodes.is_empty()).then(|| Origin { token: *token, nodes: nodes.to_vec() })
-    };
-    if state.may_still_run(id) {
-        return None;
-    }
-    if let Some(job) = state.jobs.get(&id) {
-        return Some(origin(&job.value, state.tasks.get(&TaskKey::only(id)).map(|task| &task.value)));
-    }
-    let row = image?.history(state, id).ok()?;
-    Some(row.and_then(|row| origin(&row.job.value, row.task.as_ref().map(|task| &task.value))))
+    Some(Results::find(state, image, id)?.map(|results| results.origin))
 }
 
 /// Whether the job, or a task of the array, has a checkpoint to resume from.
@@ -117,6 +101,19 @@ fn is_dependable(state: &State, node: NodeId) -> bool {
 impl Read<'_> {
     fn name(&self) -> String {
         tree_name(self.origin.token, &self.input.path)
+    }
+
+    fn is_of_service(&self) -> bool {
+        self.reader == self.input.job
+    }
+
+    fn wants_second_copy(&self, state: &State) -> bool {
+        let is_origin_leaving = !self.origin.nodes.iter().all(|node| is_in_service(state, *node));
+        self.is_of_service() || is_origin_leaving || has_checkpoint(state, self.reader)
+    }
+
+    fn is_version_due(&self, state: &State) -> bool {
+        can_order(state, self.input.job, self.origin, &self.input.covering_path()) && self.wants_second_copy(state)
     }
 }
 
@@ -148,6 +145,12 @@ impl InputCopies {
         notified
     }
 
+    /// The paths that are to get a version, by job. One order at a time for a job, since it may cover the others.
+    pub fn due_versions(&self, state: &State) -> BTreeMap<JobId, String> {
+        let due = self.reads(state).filter(|read| read.is_version_due(state));
+        due.map(|read| (read.input.job, read.input.covering_path())).collect()
+    }
+
     fn reads<'a>(&'a self, state: &'a State) -> impl Iterator<Item = Read<'a>> {
         inputs_in_use(state)
             .filter_map(|(reader, input)| Some(Read { reader, input, origin: self.origins.get(&input.job)?.as_ref()? }))
@@ -173,10 +176,8 @@ impl InputCopies {
     /// `None` if the input needs no further copy, or no node can make one.
     fn next_target(&self, state: &State, read: Read<'_>) -> Option<NodeId> {
         let (name, origin) = (read.name(), &read.origin.nodes);
-        let is_origin_leaving = !origin.iter().all(|node| is_in_service(state, *node));
-        // Only a job's placement says which nodes may store its input.
-        let is_of_service = read.reader == read.input.job;
-        let is_wanted = !is_of_service && (is_origin_leaving || has_checkpoint(state, read.reader));
+        // Only a job's placement says which nodes may store a plain copy.
+        let is_wanted = !state.captures_on_demand(origin) && !read.is_of_service() && read.wants_second_copy(state);
         let serves = |node: NodeId| state.serves_checkpoints(node);
         let has_source = origin.iter().copied().all(serves) || self.holders(&name).any(serves);
         if !is_wanted || !has_source || self.is_durable(state, read) {
@@ -228,7 +229,7 @@ impl InputCopies {
                 job_id: reader.0,
                 user: state.user_name(job.value.user).to_owned(),
                 node_id: node.0,
-                input: Some(v1::JobInput { job_id: input.job.0, path: input.path.clone(), task: None }),
+                input: Some(v1::JobInput { job_id: input.job.0, path: input.path.clone(), ..Default::default() }),
             });
         }
         if let Some((in_use, report)) = self.in_use.as_ref().zip(request.inputs.as_ref()) {
@@ -246,13 +247,23 @@ impl InputCopies {
 
     /// Whether an input of the job is about to get a copy. Fills an empty warning if one cannot become durable.
     fn is_copying(&self, state: &State, job: JobId, warning: &mut String) -> bool {
-        for input in state.body(job).into_iter().flat_map(|body| &body.inputs).filter(|_| state.may_still_run(job)) {
+        if !state.may_still_run(job) {
+            return false;
+        }
+        for input in state.body(job).into_iter().flat_map(|body| &body.inputs).filter(|input| input.pin.is_none()) {
             let Some(origin) = self.origins.get(&input.job) else { return true };
             let Some(read) = origin.as_ref().map(|origin| Read { reader: job, input, origin }) else { continue };
-            if self.next_target(state, read).is_some() {
+            if self.next_target(state, read).is_some() || read.is_version_due(state) {
                 return true;
             }
-            if warning.is_empty() && !self.is_durable(state, read) {
+            let is_durable = match state.final_version(input.job, read.origin.token, &input.covering_path()) {
+                Some((_, _, version)) if version.was_durable || version.nonempty_shards().next().is_none() => true,
+                Some((_, set, version)) if version.is_in_progress() || stalled_shard(state, set).is_none() => {
+                    return true;
+                }
+                _ => self.is_durable(state, read),
+            };
+            if warning.is_empty() && !is_durable {
                 *warning =
                     format!("the input {}:{} has no second copy, which a restart may need", input.job, input.path);
             }
@@ -267,8 +278,8 @@ impl InputCopies {
             // The next plan learns of a job that has just succeeded, but its node could be gone by then.
             let origin = self.origins.get(&input.job).cloned().or_else(|| find_origin(state, None, input.job));
             let Some(Some(origin)) = &origin else { continue };
-            // The copies of a persistent directory are needs of their own.
-            if version_with_input(state, input, origin.token).is_some() {
+            // The copies of a version are needs of their own.
+            if state.final_version(input.job, origin.token, &input.covering_path()).is_some() {
                 continue;
             }
             let read = Read { reader, input, origin };
@@ -282,7 +293,7 @@ impl InputCopies {
                 continue;
             }
             // A copy on another drained node is enough only if there is no better place.
-            let is_being_copied = self.next_target(state, read).is_some();
+            let is_being_copied = self.next_target(state, read).is_some() || read.is_version_due(state);
             let is_enough = |other: NodeId| {
                 other != node && state.serves_checkpoints(other) && (is_in_service(state, other) || !is_being_copied)
             };

@@ -1,7 +1,7 @@
 //! Hands the recorded removals to the agents.
 //!
-//! Every agent gets every removal, in the order of their tokens, and asks for those after the last that it has. So the
-//! leader needs neither a list of the nodes that have a job's files nor their confirmations.
+//! Every agent gets every removal, in the order of their tokens, and asks for those after the last that it has. It also
+//! says how far it has carried them out, which the leader keeps only in memory.
 
 use std::ops::Bound;
 

@@ -37,6 +37,7 @@ use tokio::task::JoinSet;
 pub use agents::streams::{AgentStream, AgentStreamReceiver};
 pub use liveness::heartbeats::ReceivedHeartbeat;
 
+use crate::files::retention::AgentRetentions;
 use crate::leadership::Leadership;
 use crate::linearizable_read::ReadError;
 use crate::replica::Replica;
@@ -70,6 +71,7 @@ pub struct LeaderContext {
     pub links: AgentStreams,
     pub rivals: DuplicateAgents,
     pub remarks: NodeWarnings,
+    pub agent_retentions: AgentRetentions,
     inventory: Mutex<node_needs::Inventory>,
     pub troubles: HealthReports,
     pub loads: GpuLoads,
@@ -107,6 +109,7 @@ impl LeaderContext {
             links: AgentStreams::default(),
             rivals: DuplicateAgents::default(),
             remarks: NodeWarnings::default(),
+            agent_retentions: AgentRetentions::default(),
             inventory: Mutex::default(),
             troubles: HealthReports::default(),
             loads: GpuLoads::default(),
@@ -299,7 +302,7 @@ async fn serve(
     loops.spawn(streams::run(context.clone()));
     loops.spawn(crate::files::versions::notify_agents(context.clone()));
     loops.spawn(crate::files::versions::reconcile(context.clone()));
-    loops.spawn(crate::files::versions::copy_inputs(context.clone()));
+    loops.spawn(crate::files::versions::copy_results(context.clone()));
     loops.spawn(traces::run(context.clone()));
     loops.spawn(planner::run(context.clone(), kept.clone(), board.plans.clone()));
     let _ = changes.changed().await;

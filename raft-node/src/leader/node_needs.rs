@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use proto::v1;
 use statemachine::collections::table::Table;
 use statemachine::record::{CheckpointSet, CheckpointVersion, Part, PartState, Shard};
-use statemachine::{JobId, NodeId, State};
+use statemachine::{JobId, NodeId, State, Token};
 
+use crate::files::drains::{Drains, can_move_results, is_drained};
 use crate::files::inputs::{InputCopies, InputNeed};
 use crate::files::versions::placement::{is_in_service, next_target, stalled_shard};
 
@@ -19,7 +20,10 @@ use crate::files::versions::placement::{is_in_service, next_target, stalled_shar
 pub struct Inventory {
     /// A persistent map, because each sync takes a copy.
     results: Table<NodeId, Results>,
+    /// The token up to which each node has carried out the removals.
+    completed_removals: Table<NodeId, Token>,
     pub inputs: InputCopies,
+    pub drains: Drains,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -34,6 +38,21 @@ impl Inventory {
         if self.results_of(node) != results {
             self.results.insert(node, results);
         }
+    }
+
+    pub fn record_removals(&mut self, node: NodeId, completed: Token) {
+        if !self.has_removed(node, completed) {
+            self.completed_removals.insert(node, completed);
+        }
+    }
+
+    pub fn has_removed(&self, node: NodeId, removal: Token) -> bool {
+        self.completed_removals.get(&node).is_some_and(|completed| *completed >= removal)
+    }
+
+    /// Whether a drain would move results that have no other copy.
+    pub fn has_unmoved_results(&self, state: &State, node: NodeId) -> bool {
+        self.results_of(node).jobs > 0 && !self.drains.is_complete(node) && can_move_results(state, node)
     }
 
     fn results_of(&self, node: NodeId) -> Results {
@@ -55,6 +74,8 @@ pub enum Kind {
     Input,
     /// A finished job's persistent directory could not be captured, so only its work directories have the final files.
     FinalFiles,
+    /// The node is drained, and has yet to list the results that are to move.
+    Results,
 }
 
 impl Kind {
@@ -68,6 +89,7 @@ impl Kind {
             Self::Checkpoint => "CHECKPOINT",
             Self::Input => "INPUT",
             Self::FinalFiles => "FINAL_FILES",
+            Self::Results => "RESULTS",
         }
     }
 }
@@ -75,7 +97,7 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Need {
     pub kind: Kind,
-    /// 0 for unsynced results.
+    /// 0 for results.
     pub job: JobId,
     /// It ends by itself if the node stays up. The agent waits for its own ranks and results without being told.
     pub delays_shutdown: bool,
@@ -115,10 +137,13 @@ impl<'a> Survey<'a> {
         if is_idle && self.inventory.results_of(node).is_syncing {
             needs.push(Need::new(Kind::UnsyncedResults, JobId(0)));
         }
+        if is_idle && is_drained(self.state, node) && self.inventory.has_unmoved_results(self.state, node) {
+            needs.push(Need { delays_shutdown: true, ..Need::new(Kind::Results, JobId(0)) });
+        }
         needs
     }
 
-    /// No job needs these results, so they keep no node, but its removal loses them.
+    /// The jobs whose ended attempts have left files on the node.
     pub fn jobs_with_results(&self, node: NodeId) -> u32 {
         self.inventory.results_of(node).jobs
     }
@@ -126,12 +151,13 @@ impl<'a> Survey<'a> {
 
 fn of_files(state: &State, inventory: &Inventory, node: NodeId) -> Vec<Need> {
     let mut needs = Vec::new();
-    for (job, set) in state.checkpoints_on(node) {
+    for (key, set) in state.checkpoints_on(node) {
+        let job = set.job(key);
         let takes_part = |shard: &Shard| shard.target == Some(node) || shard.holders.contains(&node);
         if set.versions.iter().any(|version| version.is_in_progress() && version.shards.iter().any(takes_part)) {
             needs.push(Need { delays_shutdown: true, ..Need::new(Kind::Capture, job) });
         }
-        needs.extend(of_checkpoint(state, job, set, node));
+        needs.extend(of_checkpoint(state, key, set, node));
         let has_final_version = set.versions.last().is_some_and(|version| set.is_final(version));
         if set.uncopied.contains(&node) && !has_final_version && !state.may_still_run(job) {
             needs.push(Need::new(Kind::FinalFiles, job));
@@ -167,14 +193,15 @@ fn of_leases(state: &State) -> BTreeMap<NodeId, Vec<Need>> {
     needs
 }
 
-fn of_checkpoint(state: &State, job: JobId, set: &CheckpointSet, node: NodeId) -> Option<Need> {
+fn of_checkpoint(state: &State, key: JobId, set: &CheckpointSet, node: NodeId) -> Option<Need> {
     let durable = set.durable().map(|version| version.id);
     let is_stored = |shard: &Shard| shard.holders.iter().any(|holder| state.nodes.contains(holder));
     let may_be_restored = |version: &&CheckpointVersion| {
         Some(version.id) >= durable && !set.was_skipped(version.id) && version.nonempty_shards().all(is_stored)
     };
-    let is_in_use = state.may_still_run(job) || !set.persist.is_empty() && state.is_pinned_input(job);
-    let (mut need, mut is_needed) = (Need::new(Kind::Checkpoint, job), false);
+    let is_in_use = state.is_set_in_use(key, set);
+    let mut need = Need::new(Kind::Checkpoint, set.job(key));
+    let mut is_needed = false;
     for version in set.saved().filter(may_be_restored) {
         for shard in version.nonempty_shards().filter(|shard| shard.holders.contains(&node)) {
             let is_copied = !shard.content.is_sealed()
@@ -195,6 +222,6 @@ fn of_checkpoint(state: &State, job: JobId, set: &CheckpointSet, node: NodeId) -
     }
     need.delays_shutdown = need.delays_shutdown && stalled_shard(state, set).is_none();
     // A finished job's persistent directory is its result, which is promised a second copy.
-    let is_result = !set.persist.is_empty();
+    let is_result = !set.persist.is_empty() && set.pin.is_none_or(|pin| pin.is_final);
     (is_needed && (need.delays_shutdown || is_in_use || is_result)).then_some(need)
 }

@@ -126,7 +126,7 @@ impl NodeLoadCells {
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
 pub struct NodeNeed {
-    /// LEASE, SAVING_PEER, CAPTURE, UNSYNCED_RESULTS, CHECKPOINT, INPUT or FINAL_FILES.
+    /// LEASE, SAVING_PEER, CAPTURE, UNSYNCED_RESULTS, CHECKPOINT, INPUT, FINAL_FILES or RESULTS.
     pub kind: String,
     pub job: Option<u64>,
 }
@@ -171,6 +171,9 @@ pub fn describe_needs(node: &v1::Node) -> Option<String> {
     }
     if node.needs.iter().any(|need| need.kind == "UNSYNCED_RESULTS") {
         parts.push("results that are not on its disk yet".to_owned());
+    }
+    if node.needs.iter().any(|need| need.kind == "RESULTS") {
+        parts.push("results that have yet to move".to_owned());
     }
     match node.jobs_with_results {
         0 => {}

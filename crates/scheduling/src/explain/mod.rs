@@ -268,6 +268,11 @@ fn checkpoint_hold(state: &State, id: statemachine::JobId) -> Reason {
     let names = |nodes: std::collections::BTreeSet<statemachine::NodeId>| {
         statemachine::auth::rbac::abbreviate_names(nodes.into_iter().map(|node| state.node_name(node)))
     };
+    if let Some(set) = state.checkpoints.get(&id)
+        && set.is_unsaved
+    {
+        return Reason::FilesUnsaved { why: set.warning.clone() };
+    }
     if state.unavailable_checkpoint(id).is_some() {
         let versions = state.checkpoints.get(&id).into_iter().flat_map(|set| &set.versions);
         let holders = versions.flat_map(|version| &version.shards).flat_map(|shard| &shard.holders);

@@ -7,6 +7,7 @@ use proto::{error, reason, v1};
 use statemachine::auth::machine_keys::ShutOut;
 use statemachine::command::{Command, GpuHealthChange, NodeOut};
 use statemachine::nodes::status::NodeStatus;
+use statemachine::record::LastSign;
 use statemachine::record::{Alloc, Gpu, GpuCause, GpuHealth, Node, NodeAdmin, OutCause, Versioned};
 use statemachine::{Cmd, LEVEL, MachineKey, NodeId, RELEASED, State, Token};
 use tonic::{Request, Response, Status};
@@ -20,6 +21,7 @@ use crate::api::nodes::status::{describe_missing_gpus, out_reason, view_missing_
 use crate::api::old_releases;
 use crate::api::{Api, enum_names, errors, requests};
 use crate::feature_level::LevelError;
+use crate::files::drains::can_move_results;
 use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
 use crate::leader::node_needs::{self, Inventory, Kind, Need, Survey};
 use crate::leader::{LeaderContext, fencing};
@@ -75,13 +77,20 @@ impl v1::cluster_server::Cluster for Api {
 
     async fn level(&self, request: Request<v1::LevelRequest>) -> Result<Response<v1::LevelReply>, Status> {
         let (author, wanted) = (Author::from_request(&request), request.into_inner().level);
+        let mut users_at_quota = Vec::new();
         if wanted != 0 {
             let (wanted, before) = (u16::try_from(wanted).unwrap_or(u16::MAX), self.replica.level());
-            self.replica.raise_level(wanted).await.map_err(|error| errors::level(self, error))?;
+            let mut first = None;
+            if before < LEVEL && wanted == LEVEL {
+                let context = self.context()?;
+                first = context.agent_retentions.inherit_longest(&self.replica.state());
+            }
+            self.replica.raise_level_with(wanted, first).await.map_err(|error| errors::level(self, error))?;
             let now = before.max(wanted);
             author.log(&format!("feature level: {before} -> {now}"));
             if now > before {
                 self.record(author.actor(), "cluster", format!("feature level {before} -> {now}"));
+                users_at_quota = self.replica.state().users_at_files_quota().map(str::to_owned).collect();
             }
         } else if !self.replica.is_leader() {
             return Err(errors::level(self, LevelError::NotLeader));
@@ -92,6 +101,7 @@ impl v1::cluster_server::Cluster for Api {
             known_level: known.level.map(u32::from),
         });
         Ok(Response::new(v1::LevelReply {
+            users_at_quota,
             level: u32::from(self.replica.level()).max(wanted),
             replicas: replicas.collect(),
         }))
@@ -290,6 +300,7 @@ impl v1::cluster_server::Cluster for Api {
         if request.remove {
             self.may_be_removed(node, &request.node)?;
             self.check_last_copies(node, &request.node)?;
+            self.check_results_moved(node, &request.node)?;
             self.commit_operator_change(&author, id, Command::RemoveNode { node }).await?;
             return Ok(Response::new(v1::SetNodeAdminReply {}));
         }
@@ -462,6 +473,27 @@ impl Api {
         let message = format!(
             "{name} has the last copy of job {job}'s {what}: drain the node and run its agent until ares nodes shows \
              nothing left there. If the node is lost, {if_lost}"
+        );
+        Err(error::refusal(reason::CONFLICT, message))
+    }
+
+    /// Refuses to remove a node with the last copies of ended jobs' files, if a drain could still move them.
+    fn check_results_moved(&self, id: NodeId, name: &str) -> Result<(), Status> {
+        let state = self.state_now();
+        let inventory = self.inventory();
+        let Some(node) = state.nodes.get(&id).map(|node| &node.value) else { return Ok(()) };
+        let is_dead = node.current_outage().is_some_and(|outage| outage.last_sign == LastSign::ConfirmedDead);
+        if is_dead || node.admin.is_revoked() || !can_move_results(&state, id) {
+            return Ok(());
+        }
+        let needs = node_needs::needs(&state, &inventory, id);
+        let has_versions = needs.iter().any(|need| matches!(need.kind, Kind::Checkpoint | Kind::Capture));
+        if !has_versions && !inventory.has_unmoved_results(&state, id) {
+            return Ok(());
+        }
+        let message = format!(
+            "{name} has the only copy of finished jobs' files: drain the node and run its agent until ares nodes shows \
+             nothing left there. If the node is lost, run ares node confirm-dead {name} first"
         );
         Err(error::refusal(reason::CONFLICT, message))
     }

@@ -34,6 +34,8 @@ pub(super) fn set_policy(request: v1::SetPolicyRequest) -> Result<SetPolicy, Sta
         uploads: request.uploads.map(uploads::limits_from_proto),
         checkpoint_size_mib: request.checkpoint_size_mib,
         checkpoint_quota_mib: request.checkpoint_quota_mib,
+        keep_files_ms: request.keep_files_ms,
+        agents_keep_ms: None,
         gpu_sharing: request.gpu_sharing.as_deref().map(gpu_sharing).transpose()?,
     })
 }

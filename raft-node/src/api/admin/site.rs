@@ -131,6 +131,7 @@ fn policy_to_proto(set: SetPolicy) -> v1::SetPolicyRequest {
         uploads: set.uploads.map(uploads::limits_to_proto),
         checkpoint_size_mib: set.checkpoint_size_mib,
         checkpoint_quota_mib: set.checkpoint_quota_mib,
+        keep_files_ms: set.keep_files_ms,
     }
 }
 

@@ -93,7 +93,9 @@ impl v1::tenants_server::Tenants for Api {
     }
 
     async fn get_policy(&self, request: Request<v1::GetPolicyRequest>) -> Result<Response<v1::Policy>, Status> {
-        let meta = self.read(request.get_ref().read).await?.meta;
+        let state = self.read(request.get_ref().read).await?;
+        let keep_files_ms = crate::files::retention::cluster_keep_ms(&state);
+        let meta = state.meta;
         let lease_ms = meta.lease_ms();
         let planning = meta.settings.planning;
         Ok(Response::new(v1::Policy {
@@ -106,6 +108,7 @@ impl v1::tenants_server::Tenants for Api {
             preempt_grace_ms: planning.preempt_grace_ms,
             checkpoint_size_mib: Some(planning.checkpoints.max_mib),
             checkpoint_quota_mib: Some(planning.checkpoints.quota_mib),
+            keep_files_ms,
             turn_gpu_ms: planning.turn_gpu_ms,
             turn_run_ms: planning.turn_run_ms,
             turn_wait_ms: planning.turn_wait_ms,

@@ -1,4 +1,5 @@
-//! Serves `RemoveFiles`: checks what `apply` cannot see, which is the history and the nodes' disks.
+//! Serves `RemoveFiles`, for which it checks what `apply` cannot see: the history and the nodes' disks. `AwaitRemoval` then
+//! tells which nodes are done.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -7,12 +8,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{error, reason, v1};
-use statemachine::auth::rbac::abbreviate_names;
 use statemachine::command::{Command, RemoveFiles};
 use statemachine::jobs::MAX_ATTEMPT_ROWS;
-use statemachine::jobs::guests::OwnDirectory;
 use statemachine::record::{Job, Role};
-use statemachine::{JobId, NodeId, State, Token, UserId};
+use statemachine::{JobId, NodeId, State, Token};
 use tonic::{Code, Status};
 use vocabulary::removal::{is_everything, normalized};
 
@@ -27,6 +26,10 @@ use crate::auth::rbac::explain_rejection;
 const MAX_PLACES: usize = 64;
 /// For the search of all paths, well within a client's timeout.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// For one call of `AwaitRemoval`.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(2);
+const MIN_CONFIRMATION_POLL: Duration = Duration::from_millis(10);
 
 /// An attempt's work directory on a node, or a stored shard there.
 struct Place {
@@ -45,6 +48,22 @@ struct Places {
     has_unlisted: bool,
     /// An attempt ran in a partner cluster.
     has_remote: bool,
+}
+
+impl Places {
+    /// The nodes that may have the files. If not all are known, any reachable node may.
+    fn node_names(&self, state: &State) -> Vec<String> {
+        let mut nodes: BTreeSet<NodeId> = self.known.iter().map(|place| place.node).collect();
+        if self.has_more || self.has_unlisted {
+            nodes.extend(state.nodes.iter().map(|(id, _)| *id).filter(|id| state.serves_checkpoints(*id)));
+        }
+        nodes.into_iter().map(|id| state.node_name(id).to_owned()).collect()
+    }
+}
+
+/// An agent of the previous release deletes without saying so.
+fn confirms_removals(state: &State, node: NodeId) -> bool {
+    state.captures_on_demand(&[node])
 }
 
 impl Api {
@@ -78,10 +97,10 @@ impl Api {
             state.check_removal(&user, &remove).map_err(|no| explain_rejection(errors::rejected(&no), person))?;
         }
         let places = self.read_with_repair(|| ready(self.places(&state, &remove))).await?;
-        if !is_repeated {
-            check_guests(&state, &remove, job.user, &places)?;
+        let mut warnings = Vec::new();
+        if places.has_remote {
+            warnings.push("files in a partner cluster stay there until they expire".to_owned());
         }
-        let mut warnings = warnings(&state, &places);
         if !is_repeated && !is_everything(&remove.paths) && !self.check_paths(&state, &remove, &places).await? {
             warnings.push("nobody checked that these paths exist; they are relative to each task's directory".into());
         }
@@ -90,7 +109,36 @@ impl Api {
         }
         let committed = self.commit(Some(id), user, Command::RemoveFiles(remove.into())).await;
         committed.map_err(|refusal| explain_rejection(refusal, person))?;
-        Ok(v1::RemoveFilesReply { warnings })
+        // A later removal does as well, since the nodes carry them out in order.
+        let removal = self.replica.with_state(State::last_removal).0;
+        Ok(v1::RemoveFilesReply { warnings, removal, nodes: places.node_names(&state) })
+    }
+
+    pub(super) async fn await_nodes_removal(
+        &self,
+        request: v1::AwaitRemovalRequest,
+    ) -> Result<v1::AwaitRemovalReply, Status> {
+        let began = tokio::time::Instant::now();
+        loop {
+            let inventory = self.context()?.inventory().clone();
+            let state = self.state_now();
+            let mut reply = v1::AwaitRemovalReply::default();
+            for name in request.nodes.iter().take(state.nodes.len()) {
+                let Some(&node) = state.index.node_by_name.get(name) else { continue };
+                if inventory.has_removed(node, Token(request.removal)) {
+                    continue;
+                }
+                if !state.serves_checkpoints(node) {
+                    reply.unreachable.push(name.clone());
+                } else if confirms_removals(&state, node) {
+                    reply.deleting.push(name.clone());
+                }
+            }
+            if reply.deleting.is_empty() || began.elapsed() >= CONFIRMATION_WAIT {
+                return Ok(reply);
+            }
+            tokio::time::sleep((began.elapsed() / 4).max(MIN_CONFIRMATION_POLL)).await;
+        }
     }
 
     fn places(&self, state: &State, remove: &RemoveFiles) -> Result<Places, HistoryReadError> {
@@ -104,7 +152,8 @@ impl Api {
                 let directory = |node: &NodeId| Place { node: *node, token: attempt.token, shard: None };
                 places.known.extend(attempt.nodes.iter().map(directory));
             }
-            for version in state.checkpoints.get(&job).into_iter().flat_map(|set| &set.versions) {
+            let sets = state.checkpoints.get(&job).into_iter().chain(state.pins_of(job, job).map(|(_, set)| set));
+            for version in sets.flat_map(|set| &set.versions) {
                 let token = version.id.token;
                 for (index, shard) in (0..).zip(&version.shards) {
                     let id = Some(v1::ShardId { token: token.0, sequence: version.id.sequence, index });
@@ -172,40 +221,4 @@ fn selected_jobs(id: JobId, job: Option<&Job>, indexes: &[v1::IndexRange]) -> Re
         Ok((id.nth_task(first), id.nth_task(last)))
     };
     indexes.iter().map(ids).collect()
-}
-
-/// Refuses to delete a directory in which an unfinished job of the owner runs, or may run for all that was looked up.
-fn check_guests(state: &State, remove: &RemoveFiles, owner: UserId, places: &Places) -> Result<(), Status> {
-    let all = state.guests(OwnDirectory::OfAttempt(Token(0)), OwnDirectory::Persistent(JobId(u64::MAX)));
-    // A guest is younger than its host.
-    for (directory, guest, _) in all.filter(|(_, guest, user)| *user == owner && *guest > remove.subject) {
-        let is_removed = match directory {
-            OwnDirectory::Persistent(job) => remove.jobs.iter().any(|(first, last)| (*first..=*last).contains(&job)),
-            OwnDirectory::OfAttempt(token) => places.known.iter().any(|it| it.token == token && it.shard.is_none()),
-        };
-        let is_unknown = matches!(directory, OwnDirectory::OfAttempt(_)) && (places.has_more || places.has_unlisted);
-        if is_removed || is_unknown {
-            let verb = if is_removed { "is" } else { "may be" };
-            let what = format!(
-                "the working directory of job {guest} {verb} among the files of job {}: cancel it, or wait for its end",
-                remove.subject
-            );
-            return Err(error::refusal(reason::CONFLICT, what));
-        }
-    }
-    Ok(())
-}
-
-fn warnings(state: &State, places: &Places) -> Vec<String> {
-    let nodes: BTreeSet<NodeId> = places.known.iter().map(|place| place.node).collect();
-    let silent = nodes.into_iter().filter(|id| !state.serves_checkpoints(*id));
-    let names = abbreviate_names(silent.map(|id| state.node_name(id)));
-    let mut warnings = Vec::new();
-    if !names.is_empty() {
-        warnings.push(format!("these nodes delete their files only once they are reachable again: {names}"));
-    }
-    if places.has_remote {
-        warnings.push("files in a partner cluster stay there until they expire".to_owned());
-    }
-    warnings
 }

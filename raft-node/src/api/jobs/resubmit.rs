@@ -9,13 +9,14 @@ use std::future::ready;
 use proto::restore::{self, Checkpoints};
 use proto::{error, reason, v1};
 use statemachine::command::SubmitJob;
-use statemachine::record::{Attachments, Body, Job, TaskOutcome};
+use statemachine::record::{Attachments, Body, Job, Run, TaskOutcome};
 use statemachine::spec::AfterKind;
 use statemachine::{JobId, State};
 use tonic::Status;
 use vocabulary::Cause;
 
 use super::history::HistoryReadError;
+use super::own_directory;
 use super::resource_update::{self, Layout};
 use crate::api::errors::with_cause;
 use crate::api::{Api, enum_names, spec};
@@ -42,7 +43,8 @@ impl Api {
         if request.resume && request.afresh {
             return Err(error::invalid_fields(&[("resume".to_owned(), "cannot be combined with afresh".to_owned())]));
         }
-        let (state, id) = (self.state_now(), JobId(request.job_id));
+        let mut state = self.state_now();
+        let id = JobId(request.job_id);
         let (job, mut body) = self.read_with_repair(|| ready(self.records(&state, id))).await?;
         body.env = resource_update::variables(&state, &job, &body).into_iter().collect();
         let owner = state.user_name(job.user);
@@ -61,8 +63,12 @@ impl Api {
         }
         let inherited = body.env.remove(restore::VARIABLE).map(|list| restore::read(&list)).unwrap_or_default();
         let old_body = body.clone();
-        let mut submit =
-            submission(spec::shown(&state, &job, Some(&body)), &job, (id, body), request, state.is_at_latest_level())?;
+        let shown = spec::shown(&state, &job, Some(&body));
+        let names_persist = own_directory::names_persist(request.job.as_deref().unwrap_or(&shown));
+        let mut submit = submission(shown, &job, (id, body), request, state.is_at_latest_level())?;
+        if state.is_at_latest_level() {
+            own_directory::begin_run(&mut submit, names_persist);
+        }
         self.redirect_inputs(&state, &mut submit, &request.after).await?;
         let new_body = request.job.as_ref().and_then(|job| job.body.as_ref());
         let names_checkpoint = new_body.is_some_and(|body| body.env.contains_key("ARES_RESTORE_FROM"));
@@ -70,14 +76,33 @@ impl Api {
             return Ok(Resubmission { submit, checkpoints: Checkpoints::new() });
         }
         let indexes = submit.spec.array().map(|array| array.ranges.clone()).unwrap_or_default();
+        // Nobody asked for the directory of a finished run, and running again in it would append to its results.
+        let skips_successes = submit.body.persists_by_default && !request.resume;
+        let mut original = checkpoints::OriginalJob { id, job, indexes, inherited, managed: Checkpoints::new() };
+        if old_body.persists_by_default && !submit.body.persist.is_empty() {
+            state = self.capture_brief_jobs(state, &original, request.resume).await?;
+        }
         let is_rerun = |index: &u32| submit.spec.array().is_none_or(|array| array.nth_of(*index).is_some());
-        let (mut managed, mut has_directory) = (Checkpoints::new(), false);
-        for set in state.resumable_checkpoints(submit.spec.again_of()).filter(|set| is_rerun(&set.task.1)) {
+        let mut managed = Checkpoints::new();
+        let mut has_directory = false;
+        let sets = state.resumable_checkpoints(submit.spec.again_of(), skips_successes);
+        for set in sets.filter(|set| is_rerun(&set.task.1)) {
             let Some(newest) = set.pending_exit().or(set.saved().next()) else { continue };
             managed.insert(set.task.1, displayed_path(set, newest));
             has_directory |= set.versions.iter().any(|version| version.persist.is_some());
         }
-        let original = checkpoints::OriginalJob { id, job, indexes, inherited, managed: managed.clone() };
+        if !managed.is_empty() && submit.body.run.is_some() {
+            match old_body.run_of(id, &original.job) {
+                Some(run) => submit.body.run = Some(Run { skips_successes, ..run }),
+                // Its checkpoints may have the path that it was given before runs had names.
+                None if old_body.mounts_work => {
+                    submit.body.run = None;
+                    submit.body.mounts_work = true;
+                }
+                None => {}
+            }
+        }
+        original.managed = managed.clone();
         let mut found = self.checkpoints(state, original).await?;
         if !found.is_empty() {
             submit.body.env.insert(restore::VARIABLE.to_owned(), checkpoints::encode_list(&found)?);
@@ -145,10 +170,11 @@ fn changed_work(old: &Body, new: &Body, given: Option<&v1::Body>) -> Option<&'st
     // The patterns are exhaustive, so that a new field needs a decision.
     #[rustfmt::skip]
     let Body {
-        argv, env, cwd, container, attached, upload, inputs, persist,
+        argv, env, cwd, container, attached, upload, inputs, persist, parent,
         // These say how it is started, watched and stopped.
         cwd_inode: _, input: _, gpu_indexes: _, no_rank_variables: _, auto_rank_variables: _, terminal: _, warning: _,
-        signal_scope: _, batch_signal: _, progress: _, ready: _, mounts_work: _, image_pin: _,
+        signal_scope: _, batch_signal: _, progress: _, ready: _, mounts_work: _, image_pin: _, run: _,
+        persists_by_default: _,
     } = old;
     #[rustfmt::skip]
     let Attachments {
@@ -168,8 +194,8 @@ fn changed_work(old: &Body, new: &Body, given: Option<&v1::Body>) -> Option<&'st
         ("mounts", container.mounts != new.container.mounts),
         ("upload", old_upload != new_upload),
         ("inputs", *inputs != new.inputs),
-        ("working directory", *cwd != new.cwd || container.workdir != new.container.workdir),
-        ("persistent directory", *persist != new.persist),
+        ("working directory", *cwd != new.cwd || *parent != new.parent || container.workdir != new.container.workdir),
+        ("persistent directory", *persist != new.persist && !(persist.is_empty() && new.persists_by_default)),
     ];
     parts.into_iter().find(|(_, differs)| *differs).map(|(part, _)| part)
 }

@@ -7,6 +7,7 @@ use statemachine::apply::{check_submission, check_submission_fields, request_dig
 use statemachine::command::{Command, SubmitJob};
 use tonic::Status;
 
+use super::own_directory;
 use crate::api::{Api, errors, spec};
 
 impl Api {
@@ -16,10 +17,25 @@ impl Api {
             let own = self.replica.with_state(|state| state.default_tenant_of(user).map(|tenant| tenant.name.clone()));
             job.tenant = own.unwrap_or_default();
         }
-        match self.replica.with_state(|state| (!state.meta.job_defaults.flags.is_empty()).then(|| state.clone())) {
-            Some(state) => with_defaults(&state, user, job),
-            None => spec::submit(job, self.replica.with_state(State::is_at_latest_level)),
+        let names_persist = own_directory::names_persist(&job);
+        let submit =
+            match self.replica.with_state(|state| (!state.meta.job_defaults.flags.is_empty()).then(|| state.clone())) {
+                Some(state) => with_defaults(&state, user, job)?,
+                None => spec::submit(job, self.replica.with_state(State::is_at_latest_level))?,
+            };
+        if submit.body.parent.is_some() {
+            // A follower may not know the parent yet.
+            self.context()?;
         }
+        self.replica.with_state(|state| {
+            if !state.is_at_latest_level() {
+                return Ok(submit);
+            }
+            let mut submit = own_directory::keep_request_digest(state, submit);
+            own_directory::inherit_files(state, user, &mut submit)?;
+            own_directory::begin_run(&mut submit, names_persist);
+            Ok(submit)
+        })
     }
 }
 

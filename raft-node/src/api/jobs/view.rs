@@ -376,18 +376,20 @@ fn set_file_fields(view: &mut v1::Job, state: &State, job: &Job, task: Option<&T
     if let Some(set) = state.checkpoints.get(&id) {
         view.checkpoint_snapshots = versions::view::versions(state, set);
         view.checkpoint_warnings = versions::view::warnings(state, id, set);
-        if let Some(task) = task {
-            let attempts: Vec<&AttemptRow> = task.attempts.iter().collect();
-            let copies = versions::persist::copies_to_fetch(state, id, set, &attempts);
-            view.persisted_copies = copies.current;
-            view.stale_copies = copies.stale;
-        }
+    }
+    if let Some((set, task)) = versions::persist::set_to_fetch(state, id).zip(task) {
+        let attempts: Vec<&AttemptRow> = task.attempts.iter().collect();
+        let copies = versions::persist::copies_to_fetch(state, id, set, &attempts);
+        view.persisted_copies = copies.current;
+        view.stale_copies = copies.stale;
     }
     if let Some(task) = task
         && task.attempt > 1
     {
         view.checkpoint_warnings.extend(versions::persist::left_files_notice(state, id, task.attempt));
     }
+    view.keep_files_ms = crate::files::retention::cluster_keep_ms(state).unwrap_or(0);
+    view.has_reader = job.ended.is_some() && state.is_pinned_input(id);
     view.removals = state.removals_of(id, job).map(removals::shown).collect();
 }
 

@@ -177,6 +177,7 @@ impl v1::agents_server::Agents for Api {
         if let Some(command) = fitness {
             self.commit(None, actor.clone(), command).await?;
         }
+        self.stop_disk_filler(&report).await;
         // The agent does not retry a rejected report, so an unknown GPU must not block the facts after it.
         let mut unknown = None;
         for command in commands {
@@ -287,6 +288,7 @@ fn image_pin(state: &State, node: NodeId, token: Token) -> Result<Option<v1::Ima
 fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
     let job = &state.jobs.get(&id)?.value;
     let body = state.body(id)?;
+    let index = job.element().map(|element| element.index);
     Some(v1::JobBody {
         job_id: id.0,
         argv: body.argv.clone(),
@@ -312,12 +314,23 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
         terminal: body.terminal,
         warning: spec::warning(body),
         attached: attachments::of_job(job, body),
-        inputs: crate::api::inputs::to_proto(body),
+        inputs: crate::api::inputs::to_proto(&body.inputs_of_task(index.unwrap_or(0))),
+        parent: crate::api::inputs::parent_to_proto(body),
+        run: body.run_of(id, job).map(|run| run_name(run, index)).unwrap_or_default(),
+        persists_by_default: body.persists_by_default,
         persist: body.persistent_path(),
         mounts_work: body.mounts_work,
         upload: crate::api::uploads::for_agent(state, job, body),
         name: job.spec.name.to_string(),
     })
+}
+
+/// As in `JobBody.run`. `index` is that of a task.
+fn run_name(run: statemachine::record::Run, index: Option<u32>) -> String {
+    match index {
+        Some(index) => format!("{}_{index}-{:06x}", run.first, run.suffix),
+        None => format!("{}-{:06x}", run.first, run.suffix),
+    }
 }
 
 /// The small bodies of the first jobs that the change lets start.
@@ -377,6 +390,7 @@ async fn read_stream(
             }
         }
         context.remarks.record(from, &message.remark);
+        context.agent_retentions.record(from, message.keep_output_ms);
         context.inventory().record_results(from, &message);
         context.loads.record(from, &message.loads);
         context.host_loads.record(from, message.host_load);

@@ -2,6 +2,7 @@
 
 mod agents;
 mod checkpoints;
+mod disks;
 mod elections;
 pub mod health;
 pub(super) mod idle_gpus;

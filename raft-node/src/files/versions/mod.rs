@@ -13,9 +13,11 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 use statemachine::collections::table::Table;
+use statemachine::files::versions::MAX_JOBS_PER_COMMAND;
 use statemachine::record::CheckpointSet;
-use statemachine::{Cmd, JobId, NodeId, State};
+use statemachine::{Cmd, Command, JobId, NodeId, State};
 
+use super::captures::Results;
 use super::inputs;
 use crate::leader::LeaderContext;
 use crate::leader::timer::ACTOR;
@@ -91,24 +93,41 @@ pub(crate) async fn notify_agents(context: Arc<LeaderContext>) {
     }
 }
 
-pub(crate) async fn copy_inputs(context: Arc<LeaderContext>) {
+/// Orders the second copies of inputs, and asks drained nodes for their results.
+pub(crate) async fn copy_results(context: Arc<LeaderContext>) {
     let mut pause = Duration::ZERO;
     loop {
         tokio::time::sleep(pause).await;
-        let (planner, began) = (context.clone(), Instant::now());
-        let notified = tokio::task::spawn_blocking(move || plan_inputs(&planner)).await.unwrap_or_default();
-        notified.into_iter().for_each(|node| context.links.send(node, NOTIFICATION));
+        let planner = context.clone();
+        let began = Instant::now();
+        let (notified, orders) = tokio::task::spawn_blocking(move || plan_copies(&planner)).await.unwrap_or_default();
         pause = (began.elapsed() * PAUSE_FACTOR).max(RECONCILE_INTERVAL);
+        notified.into_iter().for_each(|node| context.links.send(node, NOTIFICATION));
+        futures::future::join_all(orders.into_iter().map(|body| propose(&context, body))).await;
     }
 }
 
-/// Blocks on the history. Heartbeats need the inventory's lock, so it is not held meanwhile.
-fn plan_inputs(context: &LeaderContext) -> BTreeSet<NodeId> {
-    let (state, image) = (context.replica.state_now(Some(&context.leadership)), context.replica.image());
+/// Returns the nodes to notify, and the commands to propose. Blocks on the history. Heartbeats need the inventory's lock,
+/// so it is not held meanwhile.
+fn plan_copies(context: &LeaderContext) -> (BTreeSet<NodeId>, Vec<Command>) {
+    let state = context.replica.state_now(Some(&context.leadership));
+    let image = context.replica.image();
     let unknown = context.inventory().inputs.unknown_origins(&state);
     let find = |job| Some((job, inputs::find_origin(&state, image.as_deref(), job)?));
     let found = unknown.into_iter().filter_map(find).collect();
-    context.inventory().inputs.plan(&state, found)
+    let mut notified = context.inventory().inputs.plan(&state, found);
+    notified.extend(context.inventory().drains.plan(&state));
+    let due = context.inventory().inputs.due_versions(&state);
+    let order = |(job, path): (JobId, String)| Results::find(&state, image.as_deref(), job)??.order(&state, &path);
+    (notified, due.into_iter().filter_map(order).take(MAX_JOBS_PER_COMMAND).collect())
+}
+
+/// The next round finds out whether it is still due.
+async fn propose(context: &LeaderContext, body: Command) {
+    let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body };
+    if let Err(error) = context.replica.propose_in(cmd, context.leadership.term).await {
+        tracing::debug!(%error, "a change to stored versions was not committed");
+    }
 }
 
 pub(crate) async fn reconcile(context: Arc<LeaderContext>) {
@@ -122,10 +141,7 @@ pub(crate) async fn reconcile(context: Arc<LeaderContext>) {
         let due = tokio::task::spawn_blocking(move || [state.checkpoints_due(), placement::all_due(&state)]).await;
         pause = (began.elapsed() * PAUSE_FACTOR).max(RECONCILE_INTERVAL);
         for body in due.into_iter().flatten().flatten() {
-            let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body };
-            if let Err(error) = context.replica.propose_in(cmd, context.leadership.term).await {
-                tracing::debug!(%error, "checkpoints were not reconciled");
-            }
+            propose(&context, body).await;
         }
     }
 }

@@ -1,15 +1,11 @@
 //! What the leader tells agents and users about persistent directories.
 
-use std::path::Path;
-
 use proto::v1;
 use statemachine::record::{
-    AttemptRow, CheckpointSet, CheckpointVersion, Job, PersistTrigger, ShardContent, Task, TaskOutcome, VerdictKind,
-    VersionId,
+    AttemptRow, CheckpointSet, Job, PersistTrigger, ShardContent, Task, TaskOutcome, VerdictKind, VersionId,
 };
-use statemachine::spec::JobInput;
 use statemachine::text::utc;
-use statemachine::{JobId, NodeId, State, TaskKey, Token};
+use statemachine::{JobId, State, TaskKey, Token};
 
 pub(super) fn trigger_of(shard: &v1::Shard) -> Option<PersistTrigger> {
     match shard.persist() {
@@ -17,6 +13,7 @@ pub(super) fn trigger_of(shard: &v1::Shard) -> Option<PersistTrigger> {
         v1::PersistTrigger::Request => Some(PersistTrigger::Request),
         v1::PersistTrigger::Interval => Some(PersistTrigger::Interval),
         v1::PersistTrigger::Exit => Some(PersistTrigger::Exit),
+        v1::PersistTrigger::Pin => Some(PersistTrigger::Pin),
     }
 }
 
@@ -26,6 +23,7 @@ pub(super) fn trigger_to_proto(trigger: Option<PersistTrigger>) -> v1::PersistTr
         Some(PersistTrigger::Request) => v1::PersistTrigger::Request,
         Some(PersistTrigger::Interval) => v1::PersistTrigger::Interval,
         Some(PersistTrigger::Exit) => v1::PersistTrigger::Exit,
+        Some(PersistTrigger::Pin) => v1::PersistTrigger::Pin,
     }
 }
 
@@ -38,38 +36,21 @@ pub(super) fn awaits_capture(state: &State, directory: &v1::CheckpointDirectory)
         || state.awaits_adoption(token)
 }
 
-/// The ended jobs whose copies on the node may expire, oldest first.
-pub(super) fn finished_jobs(state: &State, node: NodeId) -> Vec<v1::FinishedJob> {
-    let mut jobs = Vec::new();
-    for (job, set) in state.checkpoints_on(node) {
-        if let Some(ended_ms) = set.ended_ms.filter(|_| !set.persist.is_empty() && !state.is_pinned_input(job)) {
-            jobs.push(v1::FinishedJob { job_id: job.0, ended_ago_ms: state.meta.clock_ms.saturating_sub(ended_ms) });
-        }
-    }
-    jobs.sort_by_key(|job| std::cmp::Reverse(job.ended_ago_ms));
-    jobs
-}
-
-/// The version that has all of the input, as the attempt with this token left it.
-pub fn version_with_input<'a>(
-    state: &'a State,
-    input: &JobInput,
-    token: Token,
-) -> Option<(&'a CheckpointSet, &'a CheckpointVersion)> {
-    let set = state.checkpoints.get(&input.job).filter(|set| !set.persist.is_empty())?;
-    let path = Path::new(&input.path);
-    let is_within = set.persist == "." || path.strip_prefix(".").unwrap_or(path).starts_with(&set.persist);
-    let version = set.saved().find(|version| version.id == VersionId::after_exit(token))?;
-    let is_stored = version.nonempty_shards().all(|shard| !shard.holders.is_empty());
-    (is_within && is_stored).then_some((set, version))
-}
-
 /// The copies of a persistent directory that stand in for nodes of the job's last attempt.
 #[derive(Default)]
 pub struct CopiesToFetch {
     pub current: Vec<v1::PersistedCopy>,
     /// The job has ended, and these are from before its end.
     pub stale: Vec<v1::PersistedCopy>,
+}
+
+/// The set that has a copy of the job's results: its own, or else a pin of them all.
+pub fn set_to_fetch(state: &State, job: JobId) -> Option<&CheckpointSet> {
+    let has_results = |set: &&CheckpointSet| {
+        set.saved().any(|version| version.persist.is_some()) && (set.pin.is_none() || set.covers("."))
+    };
+    // A pin is taken only if the job's own set lacks the final files, so it is never the older one.
+    state.final_sets(job).map(|(_, set)| set).filter(has_results).last()
 }
 
 /// Where `ares fetch` reads the directory, for each node of the last attempt that does not have it.
@@ -86,9 +67,10 @@ pub fn copies_to_fetch(state: &State, job: JobId, set: &CheckpointSet, attempts:
         let mut holders = shard.holders.iter().copied().filter(|node| state.serves_checkpoints(*node));
         let origin = last.nodes.get(index as usize).filter(|_| last.started_ms.is_some());
         // If the version after the exit was refused, the node's own files are newer than any copy.
-        let has_origin = match version.id == VersionId::after_exit(last.token) {
-            true => holders.clone().any(|holder| Some(&holder) == origin),
-            false => origin.is_some_and(|node| state.serves_checkpoints(*node)),
+        let has_origin = if version.id == VersionId::after_exit(last.token) {
+            holders.clone().any(|holder| Some(&holder) == origin)
+        } else {
+            origin.is_some_and(|node| state.serves_checkpoints(*node))
         };
         if shard.content == ShardContent::Empty || has_origin {
             continue;
@@ -103,7 +85,7 @@ pub fn copies_to_fetch(state: &State, job: JobId, set: &CheckpointSet, attempts:
         });
     }
     let last_run = attempts.iter().rfind(|attempt| may_have_written(attempt));
-    let is_final = version.persist == Some(PersistTrigger::Exit)
+    let is_final = matches!(version.persist, Some(PersistTrigger::Exit | PersistTrigger::Pin))
         && last_run.is_none_or(|attempt| version.id.token >= attempt.token);
     if state.may_still_run(job) || is_final {
         CopiesToFetch { current: copies, stale: Vec::new() }
@@ -119,7 +101,7 @@ pub fn last_run<'a>(job: &Job, task: &'a Task) -> Option<&'a AttemptRow> {
 }
 
 /// A short attempt may end, and a lost one may have run, without a report of its start.
-fn may_have_written(attempt: &AttemptRow) -> bool {
+pub fn may_have_written(attempt: &AttemptRow) -> bool {
     attempt.started_ms.is_some() || attempt.exit.is_some() || attempt.verdict == VerdictKind::Lost
 }
 
@@ -154,7 +136,7 @@ pub fn resume_notice(state: &State, job: JobId, token: Token, attempt: u32) -> O
     let (instant, saver) = (utc(version.wall_ms), version.attempt);
     Some(match version.persist? {
         PersistTrigger::Exit => format!("the persistent directory is as attempt {saver} left it at {instant}{reason}"),
-        PersistTrigger::Request | PersistTrigger::Interval => {
+        PersistTrigger::Request | PersistTrigger::Interval | PersistTrigger::Pin => {
             format!(
                 "the persistent directory is as it was at {instant}, during attempt {saver}; later changes are lost{reason}"
             )
@@ -162,17 +144,18 @@ pub fn resume_notice(state: &State, job: JobId, token: Token, attempt: u32) -> O
     })
 }
 
-/// Tells an attempt that it lacks files of its predecessor.
+/// Tells an attempt that it lacks files of its predecessor, because not all of its directory persists.
 pub fn left_files_notice(state: &State, job: JobId, attempt: u32) -> Option<String> {
     let previous = previous_attempt(state, job, attempt).filter(|row| row.consumed.left_files)?.attempt;
+    let place = match state.body(job).map(|body| body.persist.as_str()) {
+        Some(".") => return None,
+        None | Some("") => String::new(),
+        Some(directory) => format!(" outside --persist {directory}"),
+    };
     let has_checkpoint = state.checkpoints.get(&job).is_some_and(|set| set.saved().any(|it| !it.path.is_empty()));
     let exception = if has_checkpoint { ", other than its recorded checkpoint" } else { "" };
-    let (place, advice) = match state.body(job).map(|body| body.persist.as_str()) {
-        None | Some("") => (String::new(), "Submit with --persist to keep them across restarts; "),
-        Some(directory) => (format!(" outside --persist {directory}"), ""),
-    };
     Some(format!(
         "attempt {attempt} starts without the files that attempt {previous} wrote{place}{exception}. \
-         {advice}ares fetch {job} --attempt {previous} lists them"
+         ares fetch {job} --attempt {previous} lists them"
     ))
 }

@@ -1,7 +1,8 @@
 //! Chooses the nodes that store each shard.
 //!
 //! A shard needs [`COPIES`] copies. A copy on a drained node protects the shard, but is about to leave, so it is
-//! replaced if a node in service can take it. Once enough copies are on such nodes, the others become surplus.
+//! replaced if a node in service can take it. Once enough copies are on such nodes, the others become surplus. Of an ended
+//! job only the last copy moves, or each driver update would move a month of results.
 
 use statemachine::files::versions::{COPIES, CopyPlacement, MAX_JOBS_PER_COMMAND};
 use statemachine::nodes::network_domain::Level;
@@ -10,6 +11,8 @@ use statemachine::{Command, JobId, NodeId, State};
 
 /// Nodes that are compared for one copy.
 const MAX_CANDIDATES: usize = 128;
+/// The sets that lose a copy for one report of a low disk, the oldest first. The next report tells if that was enough.
+const MAX_RELEASES: usize = 32;
 
 /// The command to propose, if the copies of one of these sets are not where they should be.
 pub fn due<'a>(state: &State, sets: impl Iterator<Item = (JobId, &'a CheckpointSet)>) -> Option<Command> {
@@ -52,11 +55,12 @@ fn is_lasting(state: &State, set: &CheckpointSet, node: NodeId) -> bool {
 /// The node that should make the shard's next copy; `None` if it needs none, or no node can take one.
 pub fn next_target(state: &State, set: &CheckpointSet, version: &CheckpointVersion, shard: &Shard) -> Option<NodeId> {
     let holders: Vec<NodeId> = state.counted_holders(shard, version.was_durable).collect();
-    if holders.iter().filter(|node| is_lasting(state, set, **node)).count() >= COPIES {
+    let is_missing = holders.len() < set.wanted_copies();
+    let wanted_lasting = if set.ended_ms.is_some() { 1 } else { COPIES };
+    if !is_missing && holders.iter().filter(|node| is_lasting(state, set, **node)).count() >= wanted_lasting {
         return None;
     }
     // A drained node is better than a missing copy, but no copy moves there.
-    let is_missing = holders.len() < COPIES;
     let is_usable = |node: NodeId| {
         state.can_pull(shard, node) && is_allowed(state, set, node) && (is_missing || is_in_service(state, node))
     };
@@ -96,6 +100,16 @@ fn surplus(state: &State, set: &CheckpointSet, version: &CheckpointVersion, shar
     let is_good = |node: &NodeId| state.serves_checkpoints(*node) && is_lasting(state, set, *node);
     let kept: Vec<NodeId> = shard.holders.iter().copied().filter(is_good).take(COPIES).collect();
     shard.holders.iter().copied().filter(|node| kept.len() == COPIES && !kept.contains(node)).collect()
+}
+
+/// The command that frees space on a node with a low disk, if it has second copies that nothing needs.
+pub fn release_due(state: &State, node: NodeId) -> Option<Command> {
+    if !state.is_at_latest_level() {
+        return None;
+    }
+    let second = state.checkpoints_on(node).filter(|(key, set)| state.is_second_copy(*key, set, node));
+    let sets: Vec<JobId> = second.map(|(key, _)| key).take(MAX_RELEASES).collect();
+    (!sets.is_empty()).then_some(Command::ReleaseCopies { node, sets })
 }
 
 /// The shard that keeps the job's newer versions from becoming durable, because no node can take a copy of it.

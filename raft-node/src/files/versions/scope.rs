@@ -19,7 +19,7 @@ impl Scope {
         Self(request.only_jobs.iter().copied().map(JobId).collect())
     }
 
-    pub(super) fn is_partial(&self) -> bool {
+    pub fn is_partial(&self) -> bool {
         !self.0.is_empty()
     }
 

@@ -19,7 +19,7 @@ use statemachine::{Command, JobId, NodeId, State, Token, clip};
 use vocabulary::checkpoint::{is_checkpoint_path, tree_name};
 
 use super::obsolete::{is_obsolete, is_superseded};
-use super::persist::{awaits_capture, finished_jobs, trigger_of, trigger_to_proto};
+use super::persist::{awaits_capture, trigger_of, trigger_to_proto};
 use super::placement::stalled_shard;
 use super::scope::Scope;
 use super::view::replication_warning;
@@ -81,7 +81,11 @@ fn job_reports(state: &State, node: NodeId, scope: &Scope, request: &v1::SyncChe
     for failure in &request.failures {
         let (version, index) = split(failure.id);
         for job in jobs_of(version) {
-            reports.entry(*job).or_default().failures.push((version, index, clip(&failure.message)));
+            let report = reports.entry(*job).or_default();
+            report.failures.push((version, index, clip(&failure.message)));
+            if failure.blocks_restart && state.is_at_latest_level() {
+                report.blocks_restart.push(version);
+            }
         }
     }
     for suspect in &request.suspects {
@@ -89,14 +93,6 @@ fn job_reports(state: &State, node: NodeId, scope: &Scope, request: &v1::SyncChe
         for job in jobs_of(version) {
             reports.entry(*job).or_default().suspects.push((version, index));
         }
-    }
-    for job in &request.expired_jobs {
-        let job = JobId(*job);
-        // Files that were never copied have no version, and so no report yet.
-        if state.checkpoints.get(&job).is_some_and(|set| set.uncopied.contains(&node)) {
-            reports.entry(job).or_insert(JobReport { job, sequence: request.sequence, ..JobReport::default() });
-        }
-        reports.entry(job).and_modify(|report| report.has_expired = true);
     }
     reports.into_values().collect()
 }
@@ -207,7 +203,7 @@ pub fn reply(
         superseded_directories: directories.superseded,
         final_directories: directories.of_ended_jobs,
         captured_directories: directories.captured,
-        finished_jobs: if scope.is_partial() { Vec::new() } else { finished_jobs(state, node) },
+        results_after: inventory.drains.next_page(state, node),
         allows_holes: true,
         removals: request.last_removal.map(|last| removals::after(state, Token(last))).unwrap_or_default(),
         accepts_partial: true,

@@ -48,6 +48,7 @@ pub fn warnings(state: &State, job: JobId, set: &CheckpointSet) -> Vec<String> {
 pub(super) fn replication_warning(state: &State, set: &CheckpointSet) -> Option<String> {
     set.saved().next()?;
     let reason = match stalled_shard(state, set) {
+        _ if set.keeps_one_copy => "the other node's disk ran low",
         _ if state.required_copies(set) < COPIES => "the cluster has no other node that may store it",
         Some(shard) if shard.failed.is_empty() => "no other node is reachable",
         shard => shard?.error.as_str(),

@@ -141,6 +141,7 @@ impl fmt::Display for Reason {
             Reason::Preempting { needs, victims } => {
                 write!(f, "needs {needs}; {victims} {} being preempted for it", plural(*victims, "job is", "jobs are"))
             }
+            Reason::FilesUnsaved { why } => write!(f, "on hold: {why}"),
             Reason::CheckpointSyncing => f.write_str("on hold until its checkpoint is written to disk"),
             Reason::CheckpointAwaited { nodes, ends_in_ms } => write!(
                 f,

@@ -176,6 +176,10 @@ pub enum Reason {
     RestoreUnconfirmed,
     /// The last attempt's managed checkpoint is still being written to disk.
     CheckpointSyncing,
+    /// The last attempt's directory could not be saved, and a restart would lose its newest files.
+    FilesUnsaved {
+        why: String,
+    },
     /// The newest save is on silent nodes. The job goes on without it once the wait ends.
     CheckpointAwaited {
         nodes: String,
@@ -345,7 +349,10 @@ impl Reason {
             Reason::ReservationGone { .. } => "RESERVATION_GONE",
             Reason::Preempting { .. } => "PREEMPTING",
             Reason::Held { .. } | Reason::Reconciling { .. } | Reason::RestoreUnconfirmed => "HELD",
-            Reason::CheckpointSyncing | Reason::CheckpointAwaited { .. } | Reason::CheckpointUnavailable { .. } => {
+            Reason::CheckpointSyncing
+            | Reason::FilesUnsaved { .. }
+            | Reason::CheckpointAwaited { .. }
+            | Reason::CheckpointUnavailable { .. } => {
                 "HELD"
             }
             Reason::LostNodes { .. } => "HELD",
@@ -386,6 +393,9 @@ impl Reason {
             Reason::CheckpointSyncing => return "wait; it rejoins the queue by itself",
             Reason::CheckpointAwaited { .. } => {
                 return "wait, or start their agents; for a node that is dead, an operator runs ares node confirm-dead NODE";
+            }
+            Reason::FilesUnsaved { .. } => {
+                return "get its files with ares fetch, or run ares release to go on from the last saved version, if any";
             }
             Reason::CheckpointUnavailable { .. } => {
                 return "bring back a node with a copy, or run ares release to start over without the checkpoint";

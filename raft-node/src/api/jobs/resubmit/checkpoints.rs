@@ -7,17 +7,21 @@ use proto::restore::{self, Checkpoints};
 use proto::{error, reason};
 use statemachine::record::{Job, Task, TaskOutcome};
 use statemachine::storage::StateImage;
-use statemachine::{JobId, State, TaskKey};
+use statemachine::{Command, JobId, State, TaskKey};
 use tonic::Status;
 
 use crate::api::Api;
 use crate::api::jobs::history::HistoryReadError;
+use crate::files::captures::Results;
+use crate::leader::timer::ACTOR;
 
 /// Most tasks whose records are read for one new array.
 const MAX_TASKS: usize = 50_000;
+const MAX_CONCURRENT_ORDERS: usize = 256;
 /// Maximum size of the encoded checkpoint list.
 const MAX_LIST_BYTES: usize = 131_072;
 
+#[derive(Clone)]
 pub struct OriginalJob {
     pub id: JobId,
     pub job: Job,
@@ -30,6 +34,25 @@ pub struct OriginalJob {
 }
 
 impl Api {
+    /// Orders the versions that the resubmitted tasks lack, because they were brief. Returns the state that has them.
+    pub(super) async fn capture_brief_jobs(
+        &self,
+        state: State,
+        old: &OriginalJob,
+        includes_successes: bool,
+    ) -> Result<State, Status> {
+        let old = old.clone();
+        let image = self.replica.image();
+        let find = move || old.missing_versions(&state, image.as_deref(), includes_successes);
+        let orders = tokio::task::spawn_blocking(find).await;
+        let orders = orders.map_err(|_| Status::internal("the search for checkpoints was interrupted"))?;
+        for batch in orders.chunks(MAX_CONCURRENT_ORDERS) {
+            let commits = batch.iter().map(|order| self.commit(None, ACTOR.to_owned(), order.clone()));
+            futures::future::try_join_all(commits).await?;
+        }
+        Ok(self.state_now())
+    }
+
     pub(super) async fn checkpoints(&self, state: State, old: OriginalJob) -> Result<Checkpoints, Status> {
         let both = Arc::new((state, old));
         self.read_with_repair(|| {
@@ -60,6 +83,21 @@ fn too_many(what: &str) -> Status {
 }
 
 impl OriginalJob {
+    fn missing_versions(&self, state: &State, image: Option<&StateImage>, includes_successes: bool) -> Vec<Command> {
+        let has_succeeded = |id: JobId| matches!(state.ended_job(id), Some((TaskOutcome::Succeeded, _)));
+        let tasks = self.started(0).map(|(_, id)| id).filter(|id| includes_successes || !has_succeeded(*id));
+        let mut orders = Vec::new();
+        for id in tasks.take(MAX_TASKS) {
+            if let Some(Some(results)) = Results::find(state, image, id)
+                && (results.left_files || includes_successes)
+                && results.lacks_exit_version(state)
+            {
+                orders.extend(results.order(state, vocabulary::removal::EVERYTHING));
+            }
+        }
+        orders
+    }
+
     fn left(&self, state: &State, image: &Result<Arc<StateImage>, Status>) -> Result<Checkpoints, HistoryReadError> {
         let mut found = self.inherited.clone();
         let own = self.job.element().map_or(0, |element| element.index);
