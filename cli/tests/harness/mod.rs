@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::{LazyLock, Once};
 use std::time::Duration;
 
+use gpu_agent::agent::data_dir::attempts::Attempts;
 use nix::sys::signal::{SIGHUP, SIGINT, SIGQUIT, SigHandler, signal};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -330,10 +331,16 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.agents.clear();
+        let names: Vec<String> = std::mem::take(&mut self.agents).into_keys().collect();
         self.replaced.clear();
         self.replicas.clear();
         process::kill_leftovers(self.dir.path());
+        // The files of jobs that were running may be outside the cluster's directory.
+        for attempts in names.iter().filter_map(|name| Attempts::open(&self.path(name)).ok()) {
+            for token in attempts.tokens().unwrap_or_default() {
+                let _ = attempts.unpin_work(token);
+            }
+        }
     }
 }
 
