@@ -1,9 +1,10 @@
 //! Records what a shard of a checkpoint or an input cannot hold in its tree: deletions, exact times, and which entries
 //! the attempt wrote. A record is `STATE MODE SECONDS NANOSECONDS PATH` and a NUL. The manifest's origin comes first.
 //!
-//! A stored sparse file also has `holes:BOUND,BOUND,... PATH` and a NUL, with the bounds of its `FileMap`.
+//! A stored sparse file also has `holes:BOUND,BOUND,... PATH` and a NUL, with the bounds of its `FileMap`. During a
+//! restore, a node's own shard gets `own:PATH` and a NUL for each path at which another node wrote something else.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io::{self, BufRead, BufReader};
@@ -17,6 +18,7 @@ use crate::worker::manifest::ORIGIN_PREFIX;
 /// At the top of the shard.
 pub const FILE: &str = ".ares-checkpoint";
 const HOLES_PREFIX: &[u8] = b"holes:";
+const OWN_PREFIX: &[u8] = b"own:";
 
 /// Relative to the start of the attempt. If nodes disagree, the greatest wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +61,8 @@ impl Record {
 pub(super) struct Index {
     pub origin: Vec<u8>,
     pub records: BTreeMap<PathBuf, Record>,
+    /// See [`encode_own`].
+    pub own_paths: BTreeSet<PathBuf>,
 }
 
 /// Reads the concatenated indexes of some shards. The last one that wrote a path wins.
@@ -73,6 +77,10 @@ pub(super) fn read(file: File) -> io::Result<Index> {
         if bytes.starts_with(HOLES_PREFIX) {
             continue;
         }
+        if let Some(path) = bytes.strip_prefix(OWN_PREFIX) {
+            index.own_paths.insert(OsStr::from_bytes(path).into());
+            continue;
+        }
         let (path, new) = Record::decode(&bytes).ok_or_else(|| io::Error::other("its index is malformed"))?;
         let old = index.records.entry(path).or_insert(new);
         if new.state == State::Written || (new.state, new.modified) > (old.state, old.modified) {
@@ -80,6 +88,11 @@ pub(super) fn read(file: File) -> io::Result<Index> {
         }
     }
     Ok(index)
+}
+
+/// Says that what this node wrote at and below the path is not for the other nodes.
+pub(super) fn encode_own(path: &Path) -> Vec<u8> {
+    [OWN_PREFIX, path.as_os_str().as_bytes(), b"\0"].concat()
 }
 
 pub(super) fn encode_holes(path: &Path, map: &FileMap) -> Vec<u8> {
