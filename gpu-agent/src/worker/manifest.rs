@@ -22,6 +22,7 @@ const RESTORED_PREFIX: &[u8] = b"restored:";
 const EARLIER_PREFIX: &[u8] = b"earlier:";
 pub const ORIGIN_PREFIX: &[u8] = b"origin:";
 const TREE_PREFIX: &[u8] = b"tree:";
+const MOUNT_POINT_PREFIX: &[u8] = b"mount ";
 const MAX_BYTES: u64 = 128 << 20;
 
 /// A fingerprint, a space, the relative path and a NUL.
@@ -45,10 +46,25 @@ pub fn deleted_entry(path: &Path) -> Vec<u8> {
     [b"deleted ".as_slice(), path.as_os_str().as_bytes(), b"\0"].concat()
 }
 
-/// Identifies the job's upload and inputs, which a resubmission may replace. It has no path.
-pub fn origin_entry(body: &v1::JobBody) -> Vec<u8> {
-    let upload = body.upload.iter().filter_map(|it| Some(it.upload.as_ref()?.digest.clone()));
-    let sources: Vec<_> = upload.chain(body.inputs.iter().map(|it| format!("{}:{}", it.job_id, it.path))).collect();
+/// A restored path at which other nodes of the gang have other contents. It counts as written even while it is unchanged,
+/// or the next version would have only the first node's.
+pub fn own_entry(path: &Path, meta: &Metadata) -> Vec<u8> {
+    [RESTORED_PREFIX, b"own:", &entry(path, meta)].concat()
+}
+
+/// An empty directory or file on which the job sees a read-only input.
+pub fn mount_point_entry(path: &Path) -> Vec<u8> {
+    [MOUNT_POINT_PREFIX, path.as_os_str().as_bytes(), b"\0"].concat()
+}
+
+/// Identifies a job's upload and inputs, which a resubmission may replace. It has no path.
+pub fn origin_entry(upload: Option<&v1::JobUpload>, inputs: &[v1::JobInput]) -> Vec<u8> {
+    let digest = upload.and_then(|it| Some(it.upload.as_ref()?.digest.clone()));
+    let name = |input: &v1::JobInput| match input.pin {
+        0 => format!("{}:{}", input.job_id, input.path),
+        pin => format!("{}@{pin}:{}", input.job_id, input.path),
+    };
+    let sources: Vec<_> = digest.into_iter().chain(inputs.iter().map(name)).collect();
     [ORIGIN_PREFIX, blake3::hash(sources.join("\0").as_bytes()).to_hex().as_bytes(), b"\0"].concat()
 }
 
@@ -90,10 +106,6 @@ impl Manifest {
         }
     }
 
-    pub fn has_earlier(&self) -> bool {
-        self.0.iter().any(|entry| entry.starts_with(EARLIER_PREFIX))
-    }
-
     pub fn overwrite(&self, mut file: File) -> io::Result<()> {
         file.rewind()?;
         file.set_len(0)?;
@@ -112,6 +124,15 @@ impl Manifest {
 
     pub fn is_earlier(&self, path: &Path, meta: &Metadata) -> bool {
         self.0.contains(&[EARLIER_PREFIX, &entry(path, meta)].concat())
+    }
+
+    /// Whether the path has an [`own_entry`], and is still as it was restored.
+    pub fn is_own(&self, path: &Path, meta: &Metadata) -> bool {
+        self.0.contains(&own_entry(path, meta))
+    }
+
+    pub fn is_mount_point(&self, path: &Path) -> bool {
+        self.0.contains(&mount_point_entry(path))
     }
 
     /// The name in the [`restored_tree_entry`].
@@ -163,17 +184,26 @@ impl Manifest {
 
     /// Removes the unchanged files of an ended attempt, or an array would keep a copy of them for each task.
     pub fn prune(&self, work: &Path) -> io::Result<()> {
-        self.remove_files(work, Self::is_unchanged)
+        self.remove_files(work, Self::is_unchanged)?;
+        self.remove_mount_points(work)
+    }
+
+    /// Those that are directories, and the parents that this leaves empty.
+    fn remove_mount_points(&self, work: &Path) -> io::Result<()> {
+        let work = work.canonicalize()?;
+        let root = WorkDir::everything(dir_tree::open_dir(&work)?);
+        let entries = self.0.iter().filter(|entry| entry.starts_with(MOUNT_POINT_PREFIX));
+        for path in entries.filter_map(|entry| path_of(entry)) {
+            if root.plain_directory(path).is_ok() {
+                let _ = work.join(path).ancestors().take_while(|dir| *dir != work).try_for_each(fs::remove_dir);
+            }
+        }
+        Ok(())
     }
 
     /// Removes the files that are still as a checkpoint restored them.
     pub fn prune_restored(&self, work: &Path) -> io::Result<()> {
         self.remove_files(work, Self::is_restored)
-    }
-
-    /// Removes the files that are still as an earlier save recorded them.
-    pub fn prune_earlier(&self, work: &Path) -> io::Result<()> {
-        self.remove_files(work, Self::is_earlier)
     }
 
     /// Also removes the directories that this leaves empty.

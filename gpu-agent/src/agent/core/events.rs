@@ -159,6 +159,7 @@ pub enum Action {
     /// Unpack the attempt's upload and create its container, both of which must precede the launch.
     Contain {
         token: u64,
+        node_rank: u32,
         body: Box<v1::JobBody>,
         /// Also restore its managed checkpoint.
         restores: bool,

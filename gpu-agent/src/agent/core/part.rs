@@ -526,9 +526,9 @@ fn shortened(why: &str) -> String {
     }
 }
 
-/// Whether the job has an upload or inputs, which are copied to the node before it starts.
+/// Whether the job's directory is filled before it starts: it has an upload, inputs or a parent.
 pub fn is_staged(body: &v1::JobBody) -> bool {
-    body.upload.is_some() || !body.inputs.is_empty()
+    body.upload.is_some() || !body.inputs.is_empty() || body.parent.is_some()
 }
 
 #[cfg(test)]

@@ -1,16 +1,18 @@
 //! Moves the content of a verified tree into another. Directories are merged; anything else is replaced, not followed.
-//! An input replaces only what is equal.
+//! An input replaces only what is equal, unless it has the files of the job's parent.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, BufWriter};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, renameat, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::{conflict, index, restore};
+use super::restore::{self, Role};
+use super::{conflict, file_time, index};
 use crate::sys::dir_tree;
 use crate::worker::manifest::Manifest;
 use crate::worker::work_dir::WorkDir;
@@ -32,6 +34,8 @@ pub enum Strategy {
     /// From a whole input into the staged work directory that has this manifest. `ENOENT` if the input lacks `path`.
     /// `directory` names the subdirectory that takes the input, if any.
     Input { manifest: PathBuf, path: PathBuf, directory: Option<PathBuf> },
+    /// The same for the files of the job's parent. Its deletions apply if it started with what `origin` identifies.
+    Parent { manifest: PathBuf, path: PathBuf, origin: Vec<u8> },
     /// From a whole checkpoint into the staged work directory that has this manifest.
     Restore(PathBuf),
 }
@@ -45,9 +49,9 @@ impl Operation for Merge {
 
     fn open(&self) -> io::Result<Self::Handles> {
         let manifest = match &self.strategy {
-            Strategy::Input { manifest: path, .. } | Strategy::Restore(path) => {
-                Some(File::options().read(true).append(true).open(path)?)
-            }
+            Strategy::Input { manifest: path, .. }
+            | Strategy::Parent { manifest: path, .. }
+            | Strategy::Restore(path) => Some(File::options().read(true).append(true).open(path)?),
             Strategy::Shards | Strategy::InputShards => None,
         };
         Ok((dir_tree::open_dir(&self.from)?, dir_tree::open_dir(&self.into)?, manifest))
@@ -79,13 +83,8 @@ impl Merge {
                     Err(error) => Err(error),
                 }
             }
-            Strategy::InputShards => {
-                // Every node starts with the files of a restored checkpoint, which a node's newer version may replace.
-                let indexes = [restore::read_index(from)?, restore::read_index(into)?];
-                let both_wrote = |path: &Path| indexes.iter().all(|index| restore::has_written(index, path));
-                conflict::find(from, into, Path::new(""), &both_wrote)
-            }
-            Strategy::Shards | Strategy::Restore(_) => Ok(None),
+            Strategy::InputShards => Ok(conflict::between_shards(from, into, 1)?.pop()),
+            Strategy::Shards | Strategy::Parent { .. } | Strategy::Restore(_) => Ok(None),
         }
     }
 
@@ -95,10 +94,7 @@ impl Merge {
             Strategy::Input { path, directory, .. } => {
                 let mut index = restore::take_index(&from)?;
                 restore::confine_index(&mut index, from.try_clone()?)?;
-                let named = WorkDir::everything(from.try_clone()?).file(path, OFlags::PATH);
-                if named.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-                    return Err(Errno::NOENT.into());
-                }
+                require_path(&from, path)?;
                 match directory {
                     None => merge(&|_| true)?,
                     Some(name) => {
@@ -106,7 +102,19 @@ impl Merge {
                         index.records = index.records.into_iter().map(|(path, it)| (name.join(path), it)).collect();
                     }
                 }
-                restore::apply_index(&index, into, None, manifest.ok_or(io::ErrorKind::NotFound)?)
+                let manifest = manifest.ok_or(io::ErrorKind::NotFound)?;
+                restore::apply_index(&index, into, Role::Input, &mut BufWriter::new(manifest))
+            }
+            Strategy::Parent { path, origin, .. } => {
+                let mut index = restore::take_index(&from)?;
+                if index.origin != *origin {
+                    restore::confine_index(&mut index, from.try_clone()?)?;
+                }
+                merge(&|_| true)?;
+                let manifest = manifest.ok_or(io::ErrorKind::NotFound)?;
+                restore::apply_index(&index, into.try_clone()?, Role::Parent, &mut BufWriter::new(manifest))?;
+                // The path may be an unchanged file of the upload, which the parent's version lacks.
+                require_path(&into, path)
             }
             Strategy::Shards | Strategy::InputShards => {
                 restore::append_index(&from, &into)?;
@@ -115,19 +123,32 @@ impl Merge {
             }
             Strategy::Restore(_) => {
                 let manifest = manifest.ok_or(io::ErrorKind::NotFound)?;
-                let (mut index, staged) = (restore::take_index(&from)?, Manifest::read(manifest.try_clone()?));
+                let mut index = restore::take_index(&from)?;
+                let staged = Manifest::read(manifest.try_clone()?);
                 if index.origin != staged.origin() {
                     restore::confine_index(&mut index, from.try_clone()?)?;
                 }
                 merge(&|_| true)?;
-                restore::apply_index(&index, into, Some(&staged), manifest)
+                restore::apply_index(&index, into, Role::Checkpoint(&staged), &mut BufWriter::new(&manifest))?;
+                // Or the job's first write might leave a restored file with the time that it has now.
+                let written = manifest.metadata()?;
+                file_time::wait_until_passed((written.mtime(), written.mtime_nsec()));
+                Ok(())
             }
         }
     }
 }
 
+/// Fails with `ENOENT` if the tree lacks the path.
+fn require_path(tree: &OwnedFd, path: &Path) -> io::Result<()> {
+    match WorkDir::everything(tree.try_clone()?).file(path, OFlags::PATH) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Errno::NOENT.into()),
+        _ => Ok(()),
+    }
+}
+
 /// Opens or creates a directory.
-fn subdirectory(parent: &OwnedFd, name: &Path) -> io::Result<OwnedFd> {
+pub(super) fn subdirectory(parent: &OwnedFd, name: &Path) -> io::Result<OwnedFd> {
     match dir_tree::open_entry(parent, name, OFlags::DIRECTORY) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             mkdirat(parent, name, Mode::from_raw_mode(0o755))?;

@@ -2,7 +2,7 @@
 //! links or `..`.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,7 +13,6 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::file_time;
 use super::index::{self, Index, Record, State};
 use crate::worker::manifest::{self, Manifest};
 use crate::worker::work_dir::{PERMISSIONS, READ, WorkDir};
@@ -25,7 +24,18 @@ const MAX_TICKS: usize = 100;
 /// Unlike a file's, a directory's setgid and sticky bits grant nothing.
 const DIRECTORY_MODE: u32 = PERMISSIONS | 0o3000;
 
-fn open_index(shard: &OwnedFd, flags: OFlags) -> io::Result<File> {
+/// What the files of an index are to the attempt.
+#[derive(Clone, Copy)]
+pub(super) enum Role<'a> {
+    /// They count as staged.
+    Input,
+    /// Likewise, and the parent's deletions and modes also apply to what was staged before.
+    Parent,
+    /// They are results, except for those that this manifest has as staged.
+    Checkpoint(&'a Manifest),
+}
+
+pub(super) fn open_index(shard: &OwnedFd, flags: OFlags) -> io::Result<File> {
     Ok(openat(shard, index::FILE, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
@@ -62,16 +72,19 @@ pub(super) fn confine_index(index: &mut Index, checkpoint: OwnedFd) -> io::Resul
     Ok(())
 }
 
-/// Also adds the entries to the manifest, against which the next checkpoint version finds what has changed. `staged` is
-/// `None` for an input, whose entries all count as staged.
-pub(super) fn apply_index(index: &Index, work: OwnedFd, staged: Option<&Manifest>, manifest: File) -> io::Result<()> {
-    let (work, staged_paths) = (WorkDir::everything(work), staged.map(Manifest::paths_and_parents).unwrap_or_default());
-    let mut entries = BufWriter::new(manifest);
+/// Also writes the entries for the manifest, against which the next checkpoint version finds what has changed.
+pub(super) fn apply_index(index: &Index, work: OwnedFd, role: Role<'_>, entries: &mut dyn Write) -> io::Result<()> {
+    let work = WorkDir::everything(work);
+    let staged_paths = match role {
+        Role::Checkpoint(staged) => staged.paths_and_parents(),
+        Role::Input | Role::Parent => Default::default(),
+    };
     let (deleted, mut kept): (Vec<_>, Vec<_>) =
         index.records.iter().partition(|(_, record)| record.state == State::Deleted);
     for (path, _) in deleted.iter().rev() {
+        let was_staged = matches!(role, Role::Parent) || staged_paths.contains(path.as_path());
         match delete(&work, path) {
-            Ok(()) if staged_paths.contains(path.as_path()) => entries.write_all(&manifest::deleted_entry(path))?,
+            Ok(()) if was_staged => entries.write_all(&manifest::deleted_entry(path))?,
             result => ignore_conflict(result)?,
         }
     }
@@ -83,16 +96,11 @@ pub(super) fn apply_index(index: &Index, work: OwnedFd, staged: Option<&Manifest
             std::thread::sleep(CLOCK_TICK);
         }
         for (path, record) in *second {
-            ignore_conflict(set_metadata(&work, staged, path, record).and_then(|entry| entries.write_all(&entry)))?;
+            let is_own = path.ancestors().any(|path| index.own_paths.contains(path));
+            ignore_conflict(set_metadata(&work, role, path, record, is_own).and_then(|it| entries.write_all(&it)))?;
         }
     }
-    entries.flush()?;
-    if staged.is_some() {
-        // Or the job's first write might leave a restored file with the time that it has now.
-        let written = entries.get_ref().metadata()?;
-        file_time::wait_until_passed((written.mtime(), written.mtime_nsec()));
-    }
-    Ok(())
+    entries.flush()
 }
 
 /// The entry is gone already, or another node has replaced its parent or written into it.
@@ -117,21 +125,24 @@ fn delete(work: &WorkDir, path: &Path) -> io::Result<()> {
 }
 
 /// Returns the new entries for the manifest.
-fn set_metadata(work: &WorkDir, staged: Option<&Manifest>, path: &Path, record: &Record) -> io::Result<Vec<u8>> {
+fn set_metadata(work: &WorkDir, role: Role<'_>, path: &Path, record: &Record, is_own: bool) -> io::Result<Vec<u8>> {
     let (parent, name) = open_parent(work, path)?;
     let handle = File::from(openat(&parent, name, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?);
     let before = handle.metadata()?;
     if before.is_dir() {
         // Further inputs and a checkpoint are merged into the directories of an input.
-        let mode = match staged {
-            Some(_) => Mode::from_raw_mode(record.mode & DIRECTORY_MODE) | Mode::RUSR | Mode::XUSR,
-            None => Mode::from_raw_mode(record.mode & PERMISSIONS) | Mode::RWXU,
+        let mode = match role {
+            Role::Checkpoint(_) => Mode::from_raw_mode(record.mode & DIRECTORY_MODE) | Mode::RUSR | Mode::XUSR,
+            Role::Input | Role::Parent => Mode::from_raw_mode(record.mode & PERMISSIONS) | Mode::RWXU,
         };
         fchmod(openat(&handle, ".", READ, Mode::empty())?, mode)?;
     }
-    let is_staged = staged.is_none_or(|staged| staged.is_unchanged(path, &before));
+    let is_staged = match role {
+        Role::Checkpoint(staged) => staged.is_unchanged(path, &before),
+        Role::Input | Role::Parent => true,
+    };
     let has_new_mode = before.is_file() && (before.mode() ^ record.mode) & PERMISSIONS != 0;
-    if is_staged && staged.is_some() && has_new_mode {
+    if is_staged && has_new_mode && !matches!(role, Role::Input) {
         let file = openat(&parent, name, READ | OFlags::NOFOLLOW, Mode::empty())?;
         fchmod(file, Mode::from_raw_mode(record.mode & PERMISSIONS))?;
     }
@@ -140,6 +151,9 @@ fn set_metadata(work: &WorkDir, staged: Option<&Manifest>, path: &Path, record: 
         last_modification: Timespec { tv_sec: record.modified.0, tv_nsec: record.modified.1 },
     };
     utimensat(&parent, name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+    if is_own && !is_staged {
+        return Ok(manifest::own_entry(path, &handle.metadata()?));
+    }
     let entry = if is_staged { manifest::entry } else { manifest::restored_entry };
     let kind = if before.is_dir() { manifest::directory_entry(path) } else { Vec::new() };
     Ok([entry(path, &handle.metadata()?), kind].concat())

@@ -2,11 +2,13 @@ use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
+use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use tempfile::{TempDir, tempdir};
 
 use super::*;
+use crate::sys::dir_tree::open_dir;
 use crate::worker::{Operation, manifest};
 
 fn write(root: &TempDir, path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
@@ -284,6 +286,113 @@ fn restoring_a_malicious_file_index_changes_nothing_outside_the_work_directory()
             fs::write(&manifest, "").unwrap();
             let result = merge(&shard, &work, Strategy::Restore(manifest));
             assert_eq!((result.is_ok(), observe()), (is_valid, before), "{path:?}");
+        }
+    }
+}
+
+/// A shard as it is unpacked, whose attempt wrote these files and deleted those.
+fn shard(origin: &str, written: &[(&str, &str)], deleted: &[&str]) -> TempDir {
+    let shard = tempdir().unwrap();
+    let mut records = origin.as_bytes().to_vec();
+    for (path, content) in written {
+        write(&shard, path, content);
+        let record = index::Record { state: index::State::Written, mode: 0o644, modified: (7, 8) };
+        records.extend(record.encode(Path::new(path)));
+    }
+    records.extend(deleted.iter().flat_map(|path| index::Record::DELETED.encode(Path::new(path))));
+    fs::write(shard.path().join(index::FILE), records).unwrap();
+    shard
+}
+
+/// A staged work directory with these files, and the path of its manifest.
+fn staged(files: &[&str]) -> (TempDir, PathBuf) {
+    let work = tempdir().unwrap();
+    files.iter().for_each(|path| write(&work, path, "staged"));
+    let manifest = work.path().join(MANIFEST);
+    fs::write(&manifest, "").unwrap();
+    (work, manifest)
+}
+
+fn read_manifest(path: &Path) -> manifest::Manifest {
+    manifest::Manifest::read(File::open(path).unwrap())
+}
+
+#[test]
+fn a_parents_files_replace_staged_ones_and_its_deletions_need_the_same_origin() {
+    for (origin, is_deleted) in [("origin:a\0", true), ("origin:b\0", false)] {
+        let from = shard("origin:a\0", &[("config", "new")], &["old"]);
+        let (work, manifest) = staged(&["config", "old"]);
+        let strategy = Strategy::Parent { manifest: manifest.clone(), path: ".".into(), origin: origin.into() };
+        assert_eq!(merge(&from, &work, strategy).unwrap(), None);
+        let config = work.path().join("config");
+        assert_eq!(fs::read_to_string(&config).unwrap(), "new");
+        assert!(read_manifest(&manifest).is_unchanged(Path::new("config"), &config.metadata().unwrap()));
+        assert_eq!(work.path().join("old").exists(), !is_deleted);
+    }
+}
+
+#[test]
+fn a_restored_file_stays_a_nodes_own_if_any_other_node_wrote_it_differently() {
+    let own = shard("", &[("out/rng", "a"), ("out/same", "x"), ("out/alone", "x")], &[]);
+    let others = ["a", "b"].map(|rng| shard("", &[("out/rng", rng), ("out/same", "x")], &[]));
+    for other in &others {
+        conflict::mark_own(&open_dir(own.path()).unwrap(), &open_dir(other.path()).unwrap()).unwrap();
+    }
+    merge(&own, &others[1], Strategy::Shards).unwrap();
+    let (work, path) = staged(&[]);
+    merge(&others[1], &work, Strategy::Restore(path.clone())).unwrap();
+    assert_eq!(fs::read_to_string(work.path().join("out/rng")).unwrap(), "a");
+    let manifest = read_manifest(&path);
+    for (path, is_own) in [("out/rng", true), ("out/same", false), ("out/alone", false)] {
+        let meta = work.path().join(path).metadata().unwrap();
+        assert_eq!(manifest.is_own(Path::new(path), &meta), is_own, "{path}");
+        assert_eq!(manifest.is_restored(Path::new(path), &meta), !is_own, "{path}");
+        assert!(manifest.restored_paths().contains(Path::new(path)), "its deletion must be recorded");
+    }
+}
+
+#[test]
+fn an_input_is_shared_only_if_its_links_need_nothing_outside_its_path() {
+    let work = tempdir().unwrap();
+    ["out/a/model", "out/b/model"].iter().for_each(|path| write(&work, path, ""));
+    symlink("../a", work.path().join("out/b/base")).unwrap();
+    symlink("a", work.path().join("out/last")).unwrap();
+    for (path, expected) in
+        [("out", true), ("out/a", true), ("out/a/model", true), ("out/b", false), ("out/last", false)]
+    {
+        let tree = tempdir().unwrap();
+        receive::receive(archive(&work, path).as_slice(), tree.path(), None, Purpose::Input).unwrap();
+        let prepare = PrepareShared { tree: tree.path().into(), path: path.into() };
+        assert_eq!(prepare.apply(prepare.open().unwrap()).unwrap(), expected, "{path}");
+        assert_eq!(tree.path().join(index::FILE).exists(), !expected, "a plain copy needs the index");
+        if expected {
+            assert_eq!(tree.path().join("out/a/model").metadata().unwrap().mtime_nsec(), 500_000_000);
+        }
+    }
+}
+
+#[test]
+fn a_mount_point_hides_no_file_and_is_no_result() {
+    let cases = [
+        ("new/deep", true, None),
+        ("new/deep", false, None),
+        ("empty", true, None),
+        ("empty", false, Some("empty")),
+        ("data", true, Some("data/sub/file")),
+        ("data/sub/file", false, Some("data/sub/file")),
+        ("link/new", true, Some("link")),
+    ];
+    for (path, is_dir, obstacle) in cases {
+        let (work, manifest) = staged(&["data/sub/file"]);
+        fs::create_dir_all(work.path().join("empty/sub")).unwrap();
+        symlink("data", work.path().join("link")).unwrap();
+        let points = vec![MountPoint { path: path.into(), is_dir, mode: 0o444, modified: UNIX_EPOCH }];
+        let make = MakeMountPoints { work: work.path().into(), manifest, points, start: PathBuf::new() };
+        assert_eq!(make.apply(make.open().unwrap()).unwrap().as_deref(), obstacle, "{path}");
+        if obstacle.is_none() {
+            assert_eq!(work.path().join(path).metadata().unwrap().is_dir(), is_dir);
+            read_manifest(&make.manifest).prune(work.path()).unwrap();
+            assert!(!work.path().join("new").exists());
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The agent's decisions about its stored copies of jobs' inputs, without I/O or clocks. Copies are known by the names
-//! of their trees.
+//! of their trees. Only a cluster below the latest feature level assigns new ones; pins have replaced them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

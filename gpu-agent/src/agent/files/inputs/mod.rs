@@ -1,44 +1,37 @@
-//! Copies the results that `--input` names into a staged work directory.
+//! Puts what `--input` names into a staged work directory: a private copy, or a mount point for an entry of the [`cache`].
 
+pub mod cache;
 pub mod copies;
+mod sources;
 
-use std::path::{Component, Path, PathBuf};
-use std::time::Duration;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
-use proto::{Client, Error, v1};
-use tonic::Code;
+use proto::server::Quota;
+use proto::v1;
+use tokio::task::block_in_place;
+use vocabulary::removal::{EVERYTHING, normalized};
 
-use crate::agent::files::trees::{Temporary, TreeError, Trees};
-use crate::agent::files::versions::{summary_of, try_sources};
-use crate::agent::workers::Owner;
+use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::files::trees::{Temporary, TreeError};
 use crate::ipc::record::Failure;
-use crate::worker::transfer::{Layout, Purpose, Strategy};
+use crate::worker::manifest::origin_entry;
+use crate::worker::transfer::{MakeMountPoints, MountPoint, PrepareShared, Strategy};
+use cache::{Entry, Mount, Origin};
+pub(in crate::agent) use sources::Inputs;
+use sources::missing;
 
-/// Together they outlast a reboot of the source node. An outage of the replicas does not count.
-const MAX_RETRIES: u32 = 100;
-const RETRY_DELAY: Duration = Duration::from_secs(3);
-
-pub(in crate::agent) struct Inputs<'a> {
-    pub client: &'a Client,
-    pub trees: &'a Trees,
-    pub owner: &'a Owner,
-    pub job_id: u64,
-    pub node_id: u32,
-    pub purpose: Purpose,
-}
-
-enum Pulled {
-    /// From a stored copy.
-    Whole(Temporary),
-    /// `tree` is `None` unless the shard's node has the path or may have deleted it.
-    Shard { tree: Option<Temporary>, count: u32 },
-}
-
-fn missing(input: &v1::JobInput) -> TreeError {
-    let job = input.job_id;
-    TreeError::NotFound(format!(
-        "job {job} left no such result on its nodes; ares fetch {job} shows where its files are"
-    ))
+/// The inputs of one attempt.
+pub(super) struct Staging<'a> {
+    pub inputs: Inputs<'a>,
+    pub attempts: &'a Attempts,
+    /// A lock for each entry of the cache, so that only one of its readers fills it.
+    pub filling: &'a Quota,
+    pub token: u64,
+    pub body: &'a v1::JobBody,
+    pub work: &'a Path,
+    pub manifest: &'a Path,
 }
 
 fn label(input: &v1::JobInput) -> String {
@@ -48,11 +41,20 @@ fn label(input: &v1::JobInput) -> String {
     }
 }
 
+/// The input's path without `.`, so empty for all of a job's files.
+fn plain_path(input: &v1::JobInput) -> PathBuf {
+    Path::new(&input.path).iter().filter(|name| *name != ".").collect()
+}
+
 /// Where the input goes in the job's directory.
 fn destination(input: &v1::JobInput) -> PathBuf {
     let mut path: PathBuf = input.task.iter().map(|task| task.index.to_string()).collect();
-    path.extend(Path::new(&input.path).components().filter(|part| *part != Component::CurDir));
+    path.extend(&plain_path(input));
     path
+}
+
+fn overlap(one: &Path, other: &Path) -> bool {
+    one.starts_with(other) || other.starts_with(one)
 }
 
 /// For a path that is staged already, with other contents.
@@ -61,7 +63,7 @@ fn conflict(path: &str, earlier: &[v1::JobInput], has_upload: bool) -> TreeError
     let mut is_certain = false;
     for input in earlier {
         let place = destination(input);
-        if place.starts_with(path) || Path::new(path).starts_with(&place) {
+        if overlap(&place, Path::new(path)) {
             is_certain |= place.starts_with(path);
             sources.push(format!("the input {}", label(input)));
         }
@@ -75,176 +77,134 @@ fn conflict(path: &str, earlier: &[v1::JobInput], has_upload: bool) -> TreeError
     TreeError::Failed(format!("its {path} differs from that of {sources}; {advice}"))
 }
 
-impl Inputs<'_> {
-    /// Copies the input at this position, after the upload and the inputs before it.
-    pub async fn stage(
-        &self,
-        body: &v1::JobBody,
-        position: usize,
-        into: &Path,
-        manifest: &Path,
-    ) -> Result<(), Failure> {
-        let input = &body.inputs[position];
-        let installed = self.install(input, into, manifest).await.map_err(|error| match error {
-            TreeError::Conflict(path) => conflict(&path, &body.inputs[..position], body.upload.is_some()),
-            error => error,
-        });
-        installed.map_err(|error| Failure {
-            // The job keeps its retries and moves on. A failed launch does not take the node out of service.
-            node_fault: error == TreeError::DiskFull,
-            is_permanent: matches!(error, TreeError::NotFound(_) | TreeError::Failed(_)),
-            why: format!("cannot copy the input {}: {error}", label(input)),
-        })
+fn failure(what: &str, error: TreeError) -> Failure {
+    Failure {
+        // The job keeps its retries and moves on. A failed launch does not take the node out of service.
+        node_fault: error == TreeError::DiskFull,
+        is_permanent: matches!(error, TreeError::NotFound(_) | TreeError::Failed(_)),
+        why: format!("cannot {what}: {error}"),
+    }
+}
+
+impl Staging<'_> {
+    /// Stages the inputs in their order, after the upload. Returns those that are to be mounted.
+    pub async fn stage_inputs(&self) -> Result<Vec<Mount>, Failure> {
+        let mut mounts = Vec::new();
+        for (position, input) in self.body.inputs.iter().enumerate() {
+            let error = match self.stage(position, &mut mounts).await {
+                Ok(()) => continue,
+                Err(TreeError::Conflict(path)) => {
+                    conflict(&path, &self.body.inputs[..position], self.body.upload.is_some())
+                }
+                Err(error) => error,
+            };
+            return Err(failure(&format!("copy the input {}", label(input)), error));
+        }
+        Ok(mounts)
     }
 
-    async fn install(&self, input: &v1::JobInput, into: &Path, manifest: &Path) -> Result<(), TreeError> {
-        let tree = self.gather(input).await?;
-        let directory = input.task.map(|task| task.index.to_string().into());
-        let strategy = Strategy::Input { manifest: manifest.into(), path: input.path.as_str().into(), directory };
-        match self.trees.merge(self.owner, tree, into, strategy).await {
+    async fn stage(&self, position: usize, mounts: &mut Vec<Mount>) -> Result<(), TreeError> {
+        let input = &self.body.inputs[position];
+        let located = self.inputs.locate(input, 0).await?;
+        let is_shared = input.read_only && !located.content_key.is_empty() && self.attempts.can_mount_inputs(self.body);
+        let tree = if is_shared {
+            let Some(unshareable) = self.share(input, located, mounts).await? else { return Ok(()) };
+            unshareable
+        } else {
+            match self.inputs.read(input, located).await? {
+                Some(tree) => tree,
+                None if input.replaces && normalized(&input.path) == EVERYTHING => return Ok(()),
+                None => return Err(missing(input)),
+            }
+        };
+        match self.inputs.trees.merge(self.inputs.owner, tree, self.work, self.strategy(position)).await {
             Err(TreeError::NotFound(_)) => Err(missing(input)),
             result => result,
         }
     }
 
-    /// A directory is the union of what the source's nodes have there.
-    pub async fn gather(&self, input: &v1::JobInput) -> Result<Temporary, TreeError> {
-        let mut removed = Vec::new();
-        let tree = self.pull_all(input, &mut removed).await?;
-        self.trees.omit(self.owner, &tree, &removed).await?;
-        Ok(tree)
-    }
-
-    /// Sets `removed` to the paths that `ares rm` has removed, and that the sources may still have.
-    async fn pull_all(&self, input: &v1::JobInput, removed: &mut Vec<String>) -> Result<Temporary, TreeError> {
-        let mut pulled: Vec<Temporary> = Vec::new();
-        for shard in 0..u32::MAX {
-            let (tree, count) = match self.pull(input, shard, removed).await? {
-                Pulled::Whole(tree) => return Ok(tree),
-                Pulled::Shard { tree, count } => (tree, count),
-            };
-            let is_file = tree.as_ref().is_some_and(|tree| tree.is_file);
-            pulled.extend(tree);
-            if is_file {
-                // Other nodes may have written that file too, but the job does not wait for one that is down.
-                for other in shard + 1..count {
-                    pulled.extend(self.pull_if_reachable(input, other).await?);
-                }
-            }
-            if is_file || shard + 1 >= count {
-                break;
-            }
+    fn strategy(&self, position: usize) -> Strategy {
+        let input = &self.body.inputs[position];
+        let manifest = self.manifest.to_owned();
+        let path = PathBuf::from(&input.path);
+        if input.replaces {
+            let origin = origin_entry(self.body.upload.as_ref(), &self.body.inputs[..position]);
+            return Strategy::Parent { manifest, path, origin };
         }
-        let merged = pulled.pop().ok_or_else(|| missing(input))?;
-        while let Some(tree) = pulled.pop() {
-            self.merge_shard(input, tree, &merged).await?;
-        }
-        Ok(merged)
+        Strategy::Input { manifest, path, directory: input.task.map(|task| task.index.to_string().into()) }
     }
 
-    async fn merge_shard(&self, input: &v1::JobInput, shard: Temporary, merged: &Temporary) -> Result<(), TreeError> {
-        match self.trees.merge(self.owner, shard, merged.dir(), Strategy::InputShards).await {
-            Err(TreeError::Conflict(path)) => Err(TreeError::Failed(format!(
-                "two nodes of job {0} wrote different files at {path}; name only other paths, or get one node's file \
-                 with ares fetch {0} --rank N and upload it",
-                input.job_id
-            ))),
-            result => result,
-        }
-    }
-
-    /// `None` if the shard's node lacks the path or cannot be read now.
-    async fn pull_if_reachable(&self, input: &v1::JobInput, shard: u32) -> Result<Option<Temporary>, TreeError> {
-        let Some(source) = self.locate(&self.request(input, shard)).await?.source else { return Ok(None) };
-        match self.trees.pull(self.owner, &source, None, self.purpose).await {
-            Err(TreeError::NotFound(_) | TreeError::Unreachable(_)) => Ok(None),
-            pulled => pulled.map(Some),
-        }
-    }
-
-    fn request(&self, input: &v1::JobInput, shard: u32) -> v1::LocateInputRequest {
-        v1::LocateInputRequest { job_id: self.job_id, node_id: self.node_id, input: Some(input.clone()), shard }
-    }
-
-    /// Prefers the original, because nothing but its holder vouches for a stored copy.
-    async fn pull(&self, input: &v1::JobInput, shard: u32, removed: &mut Vec<String>) -> Result<Pulled, TreeError> {
-        let request = self.request(input, shard);
-        let mut retries = 0;
-        loop {
-            let v1::LocateInputReply { source, shards: count, copies, persisted, removed_paths } =
-                self.locate(&request).await?;
-            *removed = removed_paths;
-            let pulled = match &source {
-                Some(source) => self.trees.pull(self.owner, source, None, self.purpose).await,
-                None => Err(TreeError::Unreachable("its node was removed, and no copy is reachable".to_owned())),
-            };
-            if !matches!(pulled, Ok(_) | Err(TreeError::DiskFull))
-                && let Some(tree) = self.pull_copy(&copies).await?
-            {
-                return Ok(Pulled::Whole(tree));
-            }
-            if !matches!(pulled, Ok(_) | Err(TreeError::DiskFull))
-                && let Some(tree) = self.pull_persisted(input, &persisted).await?
-            {
-                return Ok(Pulled::Whole(tree));
-            }
-            match pulled {
-                Ok(tree) => return Ok(Pulled::Shard { tree: Some(tree), count }),
-                Err(TreeError::NotFound(_)) => return Ok(Pulled::Shard { tree: None, count }),
-                Err(TreeError::Unreachable(error)) if retries < MAX_RETRIES => {
-                    tracing::debug!(job_id = self.job_id, error, "failed to copy an input; retrying");
-                }
-                Err(error) => return Err(error),
-            }
-            retries += 1;
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    }
-
-    /// `None` if no copy can be read.
-    async fn pull_copy(&self, copies: &[v1::TreeSource]) -> Result<Option<Temporary>, TreeError> {
-        for copy in copies {
-            match self.trees.pull(self.owner, copy, None, self.purpose).await {
-                Ok(tree) => return Ok(Some(tree)),
-                Err(TreeError::DiskFull) => return Err(TreeError::DiskFull),
-                Err(error) => tracing::debug!(job_id = self.job_id, %error, "failed to read a copy of an input"),
-            }
-        }
-        Ok(None)
-    }
-
-    /// Reads the input from the copies of its job's persistent directory. `None` if a shard cannot be read.
-    async fn pull_persisted(
+    /// Adds the input to `mounts`, and to the cache unless it is there. Returns its files instead if a mount of its path
+    /// would lack what its links lead to.
+    async fn share(
         &self,
         input: &v1::JobInput,
-        shards: &[v1::ShardAssignment],
+        located: v1::LocateInputReply,
+        mounts: &mut Vec<Mount>,
     ) -> Result<Option<Temporary>, TreeError> {
-        let layout = Layout::Unpacked { root: PathBuf::new(), only: Some(input.path.as_str().into()) };
-        let mut merged: Option<Temporary> = None;
-        for shard in shards.iter().rev() {
-            let expected = summary_of(shard);
-            let pull = |source| self.trees.pull_persisted(self.owner, source, &expected, &[], &layout);
-            match (try_sources(shard, pull, &|| ()).await, &merged) {
-                (Ok(tree), Some(merged)) => self.merge_shard(input, tree, merged).await?,
-                (Ok(tree), None) => merged = Some(tree),
-                (Err(TreeError::DiskFull), _) => return Err(TreeError::DiskFull),
-                (Err(_), _) => return Ok(None),
-            }
+        let Inputs { trees, owner, .. } = self.inputs;
+        let path = plain_path(input);
+        let entry = Entry::new(self.attempts, owner, &path, &located);
+        let mount = Mount { source: entry.content(), path: destination(input) };
+        if mounts.contains(&mount) {
+            return Ok(None);
         }
-        Ok(merged)
+        // First, so that the entry is not evicted once it has been found.
+        mounts.push(mount);
+        block_in_place(|| cache::claim(self.attempts, self.token, mounts))?;
+        let _guard = self.filling.of(&entry.content().to_string_lossy()).acquire_owned().await;
+        if block_in_place(|| entry.is_complete()) {
+            return Ok(None);
+        }
+
+        let tree = self.inputs.read(input, located).await?.ok_or_else(|| missing(input))?;
+        let prepare = PrepareShared { tree: tree.dir().to_owned(), path: path.clone() };
+        if !self.attempts.workers().run(owner, prepare).await? {
+            mounts.pop();
+            block_in_place(|| cache::claim(self.attempts, self.token, mounts))?;
+            return Ok(Some(tree));
+        }
+        trees.sync_tree(tree.dir().to_owned()).await.map_err(TreeError::of_sync)?;
+        let files = tree.dir().join(&path);
+        let origin = Origin { job_id: input.job_id, path, first_reader: self.token };
+        match block_in_place(|| entry.fill(&files, owner, &origin)).map_err(TreeError::from) {
+            Ok(()) => Ok(None),
+            Err(TreeError::NotFound(_)) => Err(missing(input)),
+            Err(error) => Err(error),
+        }
     }
 
-    async fn locate(&self, request: &v1::LocateInputRequest) -> Result<v1::LocateInputReply, TreeError> {
-        loop {
-            match self.client.locate_input(request).await {
-                Ok(reply) => return Ok(reply),
-                Err(Error::Refused { code, message, .. })
-                    if !matches!(code, Code::Unavailable | Code::ResourceExhausted) =>
-                {
-                    return Err(TreeError::Failed(message));
-                }
-                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+    /// Comes after all files are staged or restored, so that it sees whatever a mount would hide.
+    pub async fn make_mount_points(&self, mounts: &[Mount]) -> Result<(), Failure> {
+        let start = self.body.parent.as_ref().map(|parent| PathBuf::from(&parent.directory)).unwrap_or_default();
+        if mounts.is_empty() && start.as_os_str().is_empty() {
+            return Ok(());
+        }
+        let made = self.try_make_mount_points(mounts, start).await;
+        made.map_err(|error| failure("mount the read-only inputs", error))
+    }
+
+    async fn try_make_mount_points(&self, mounts: &[Mount], start: PathBuf) -> Result<(), TreeError> {
+        let mut points = Vec::new();
+        for (position, Mount { source, path }) in mounts.iter().enumerate() {
+            if let Some(other) = mounts[..position].iter().find(|other| overlap(&other.path, path)) {
+                return Err(TreeError::Failed(format!(
+                    "those at {} and {} overlap; name only one of them",
+                    other.path.display(),
+                    path.display()
+                )));
             }
+            let meta = block_in_place(|| fs::symlink_metadata(source))?;
+            let path = path.clone();
+            points.push(MountPoint { path, is_dir: meta.is_dir(), mode: meta.mode(), modified: meta.modified()? });
+        }
+        let make = MakeMountPoints { work: self.work.to_owned(), manifest: self.manifest.to_owned(), points, start };
+        match self.attempts.workers().run(self.inputs.owner, make).await? {
+            None => Ok(()),
+            Some(path) => Err(TreeError::Failed(format!(
+                "one would hide {path}, which comes from the upload, another input or an earlier attempt; leave that \
+                 file out, or name the input without :ro"
+            ))),
         }
     }
 }

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use tokio::task::{block_in_place, spawn_blocking};
 use vocabulary::checkpoint::RESTORE_FAILED;
 
-use super::inputs::Inputs;
+use super::inputs::{self, Inputs, Staging};
 use super::trees::{TreeError, Trees};
 use super::versions::Checkpoints;
 use crate::agent::containers::Containers;
@@ -47,6 +47,14 @@ const MAX_UNPACK_TRIES: usize = 3;
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
+/// An attempt, and this node's place in it.
+#[derive(Clone, Copy)]
+pub struct Placement {
+    pub token: u64,
+    pub node_id: u32,
+    pub node_rank: u32,
+}
+
 pub(in crate::agent) struct Uploads {
     cache: Cache,
     attempts: Attempts,
@@ -55,6 +63,8 @@ pub(in crate::agent) struct Uploads {
     checkpoints: Checkpoints,
     /// A lock for each attempt that is being finished.
     finishing: Quota,
+    /// See [`Staging::filling`].
+    filling: Quota,
     /// Calls of [`Self::finish`] whose work is not done.
     unfinished: AtomicUsize,
     events: UnboundedSender<Event>,
@@ -81,9 +91,13 @@ pub fn install(attempts: &Attempts, token: u64, body: &v1::JobBody) -> io::Resul
     fs::remove_dir(staging)
 }
 
-/// Where the job starts, if not at the top of its upload.
+/// Where the job starts, if not at the top of its directory.
 pub fn subdirectory(body: &v1::JobBody) -> Option<&str> {
-    Some(body.upload.as_ref()?.upload.as_ref()?.directory.as_str()).filter(|path| !path.is_empty())
+    let path = match &body.parent {
+        Some(parent) => &parent.directory,
+        None => &body.upload.as_ref()?.upload.as_ref()?.directory,
+    };
+    if path.is_empty() { None } else { Some(path) }
 }
 
 fn node_fault(error: impl std::fmt::Display) -> Failure {
@@ -121,31 +135,25 @@ impl Uploads {
         events: UnboundedSender<Event>,
         runtime: Handle,
     ) -> Arc<Self> {
-        let (cache, staging_lock, finishing) = (Cache::new(dir, client.clone()), Default::default(), Quota::new(1));
         Arc::new(Self {
-            cache,
+            cache: Cache::new(dir, client.clone()),
             attempts,
             client,
             trees,
             checkpoints,
-            finishing,
+            finishing: Quota::new(1),
+            filling: Quota::new(1),
             unfinished: AtomicUsize::new(0),
             events,
             runtime,
-            staging_lock,
+            staging_lock: Default::default(),
             wanted: Mutex::default(),
         })
     }
 
     /// Prepares an attempt's upload and then its container, of which it has at least one.
-    pub fn prepare(
-        self: &Arc<Self>,
-        token: u64,
-        node_id: u32,
-        body: v1::JobBody,
-        restores: bool,
-        containers: Containers,
-    ) {
+    pub fn prepare(self: &Arc<Self>, placement: Placement, body: v1::JobBody, restores: bool, containers: Containers) {
+        let Placement { token, node_id, .. } = placement;
         if !is_staged(&body) && !restores {
             return containers.make(token, node_id, body);
         }
@@ -155,7 +163,7 @@ impl Uploads {
         self.runtime.spawn(async move {
             let report = |container| drop(uploads.events.send(Event::Container { token, container }));
             let staging = async {
-                let mut staging = pin!(uploads.stage(token, node_id, &body, restores));
+                let mut staging = pin!(uploads.stage(placement, &body, restores));
                 match tokio::time::timeout(REPORT_DELAY, &mut staging).await {
                     Ok(staged) => staged,
                     Err(_) => {
@@ -180,25 +188,30 @@ impl Uploads {
         });
     }
 
-    async fn stage(&self, token: u64, node_id: u32, body: &v1::JobBody, restores: bool) -> Result<(), Failure> {
-        let (owner, staging) = (self.trees.owner(&body.user).await?, staging_dir(&self.attempts, token));
+    async fn stage(&self, placement: Placement, body: &v1::JobBody, restores: bool) -> Result<(), Failure> {
+        let Self { client, trees, attempts, filling, .. } = self;
+        let Placement { token, node_id, node_rank } = placement;
+        let owner = trees.owner(&body.user).await?;
+        let dir = staging_dir(attempts, token);
         match &body.upload {
-            Some(upload) => self.unpack(&owner, &staging, body.job_id, upload).await?,
-            None => self.create_staging(&staging, &owner).await?,
+            Some(upload) => self.unpack(&owner, &dir, body.job_id, upload).await?,
+            None => self.create_staging(&dir, &owner).await?,
         }
-        let (tree, manifest) = (staging.join(TREE), &staging.join(manifest::FILE));
-        block_in_place(|| File::options().append(true).open(manifest)?.write_all(&manifest::origin_entry(body)))
-            .map_err(node_fault)?;
-        let Self { client, trees, .. } = self;
+        let work = &dir.join(TREE);
+        let manifest = &dir.join(manifest::FILE);
+        let origin = manifest::origin_entry(body.upload.as_ref(), &body.inputs);
+        block_in_place(|| File::options().append(true).open(manifest)?.write_all(&origin)).map_err(node_fault)?;
+        // An earlier agent may have begun to stage the attempt.
+        block_in_place(|| inputs::cache::release(attempts, token));
+
         let inputs = Inputs { client, trees, owner: &owner, job_id: body.job_id, node_id, purpose: Purpose::Input };
-        for position in 0..body.inputs.len() {
-            inputs.stage(body, position, &tree, manifest).await?;
-        }
+        let staging = Staging { inputs, attempts, filling, token, body, work, manifest };
+        let mounts = staging.stage_inputs().await?;
         if restores {
-            let restored = self.checkpoints.restore((token, body), &owner, &tree, manifest).await;
+            let restored = self.checkpoints.restore(placement, body, &owner, work, manifest).await;
             restored.map_err(restore_failure)?;
         }
-        Ok(())
+        staging.make_mount_points(&mounts).await
     }
 
     async fn unpack(&self, owner: &Owner, staging: &Path, job_id: u64, upload: &v1::JobUpload) -> Result<(), Failure> {
@@ -265,7 +278,8 @@ impl Uploads {
                 let _guard = uploads.finishing.of(&token.to_string()).acquire_owned().await;
                 // The next sweep retries this.
                 let _ = block_in_place(|| uploads.remove_staging(&staging_dir(&uploads.attempts, token)));
-                if let Err(error) = uploads.attempts.seal(token).await
+                block_in_place(|| inputs::cache::release(&uploads.attempts, token));
+                if let Err(error) = uploads.checkpoints.seal(token).await
                     && !is_gone(&error)
                 {
                     tracing::warn!(token, %error, "failed to sync the results of an attempt");
@@ -280,16 +294,22 @@ impl Uploads {
         self.unfinished.load(Ordering::Relaxed) > 0
     }
 
-    /// Evicts cached archives, and removes the staging directories of earlier agents.
+    /// Evicts from the caches, and removes what earlier agents have staged or claimed.
     pub async fn watch(self: Arc<Self>) {
         loop {
             let guard = self.staging_lock.lock().await;
             let uploads = self.clone();
             let _ = spawn_blocking(move || uploads.remove_abandoned()).await;
             drop(guard);
-            self.cache.evict().await;
+            self.drop_caches().await;
             tokio::time::sleep(CLEANUP_INTERVAL).await;
         }
+    }
+
+    /// Deletes unused archives and read-only inputs, as far as the disk is short of space.
+    pub async fn drop_caches(&self) {
+        self.cache.evict().await;
+        inputs::cache::evict(&self.attempts).await;
     }
 
     fn remove_abandoned(&self) {
@@ -298,6 +318,11 @@ impl Uploads {
             let token = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
             if token.is_some_and(|token| !self.wanted().contains_key(&token)) {
                 let _ = self.remove_staging(&path);
+            }
+        }
+        for token in inputs::cache::readers(&self.attempts).unwrap_or_default() {
+            if !self.wanted().contains_key(&token) {
+                inputs::cache::release(&self.attempts, token);
             }
         }
     }
