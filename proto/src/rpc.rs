@@ -117,11 +117,9 @@ impl Rpc {
             // Only for the caller's own jobs.
             | Rpc::JobsResubmitJob
             | Rpc::JobsPreviewJob
+            | Rpc::JobsAwaitRemoval
             // The handler requires the job's user or an admin.
             | Rpc::JobsPermitSteps
-            // The handler requires the right to read the job's files.
-            | Rpc::JobsPinFiles
-            | Rpc::JobsAwaitRemoval
             | Rpc::LocksOpenSession
             | Rpc::LocksKeepAlive
             | Rpc::LocksEndSession
@@ -141,6 +139,7 @@ impl Rpc {
             | Rpc::JobsCancelTasks
             | Rpc::JobsKillJob
             | Rpc::JobsRemoveFiles
+            | Rpc::JobsPinFiles
             | Rpc::JobsHoldJob
             | Rpc::JobsReleaseJob
             | Rpc::JobsHoldTasks

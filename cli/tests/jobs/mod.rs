@@ -2,11 +2,13 @@
 
 mod bulk_operations;
 mod checkpoints;
+mod children;
 mod containers;
 mod control;
 mod fence;
 mod intent;
 pub mod interactive;
+mod kept_files;
 mod node_files;
 mod persist;
 pub mod process_environment;
@@ -14,8 +16,10 @@ mod project;
 mod readiness;
 mod removal;
 mod results;
+mod retention;
 mod scripts;
 mod services;
+mod shared_inputs;
 mod stalls;
 pub mod submission_context;
 mod sweeps;

@@ -96,6 +96,10 @@ impl<'a> Caller<'a> {
                 let (job_id, paths) = (self.site.ended_job().await, vec![".".to_owned()]);
                 self.send(rpc, v1::RemoveFilesRequest { request_id, job_id, paths, ..Default::default() }).await
             }
+            JobsPinFiles => {
+                let job_id = self.site.ended_job().await;
+                self.send(rpc, v1::PinFilesRequest { request_id, job_id, path: name, ..Default::default() }).await
+            }
             JobsRecordCheckpoint => {
                 self.send(rpc, v1::RecordCheckpointRequest { request_id, token, path: name, step: 1 }).await
             }
@@ -174,6 +178,7 @@ async fn every_route_is_authorized_by_the_credential() {
         let job_id = if path.ends_with("/resubmit") { site.ended_job().await } else { site.job_id };
         let path = path.replace("{id}", &job_id.to_string()).replace("{name}", "alice").replace("{index}", "0");
         let path = path.replace("{digest}", &"0".repeat(64)).replace("{token}", "ci");
+        let path = path.replace("/v1/files", "/v1/files?name=none");
         let request = format!("{} {}", method.to_uppercase(), path.replace("{path}", "file"));
         for credential in site.credentials.iter().filter(|it| !matches!(it.kind, Kind::Agent | Kind::Replica)) {
             let Credential { kind, name, role, header, .. } = credential;

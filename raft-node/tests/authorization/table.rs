@@ -46,13 +46,14 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | EtcdKVRange | EtcdWatchWatch | EtcdLeaseLeaseTimeToLive => Access::AtLeast(Viewer),
 
         JobsSubmitJob | JobsSubmitJobs | JobsPreviewJob | LocksOpenSession | EtcdKVPut | EtcdKVDeleteRange | EtcdKVTxn
-        | EtcdLeaseLeaseGrant | UploadsPut => Access::AtLeast(User),
+        | EtcdLeaseLeaseGrant | UploadsPut | JobsAwaitRemoval => Access::AtLeast(User),
 
         // With a permit for the output.
         JobsWatchJob => Access::Readers,
         JobsCancelJob | JobsCancelTasks | JobsHoldJob | JobsReleaseJob | JobsHoldTasks | JobsReleaseTasks
         | JobsRequeueJob | JobsUpdateJob | LocksKeepAlive | LocksEndSession | LocksAcquire | LocksRelease
-        | JobsKillJob | JobsRemoveFiles | EtcdLeaseLeaseRevoke | EtcdLeaseLeaseKeepAlive => Access::OwnerOr(Operator),
+        | JobsKillJob | JobsRemoveFiles | JobsPinFiles | EtcdLeaseLeaseRevoke
+        | EtcdLeaseLeaseKeepAlive => Access::OwnerOr(Operator),
         JobsPermitSteps => Access::OwnerOr(Admin),
         JobsResubmitJob => Access::OwnerOnly,
         JobsRecordCheckpoint => Access::Attempt,
@@ -106,6 +107,8 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("post", ["jobs" | "preview"]) => (Access::AtLeast(User), r#"{"command": ["true"], "gpus": 1}"#),
         ("post", ["jobs", _, "cancel" | "kill" | "hold" | "release" | "requeue"]) => (owner, ""),
         ("delete", ["jobs", _, "files", ..]) => (owner, ""),
+        // It lists the jobs, and each removal is authorized by itself.
+        ("delete", ["files"]) => (Access::AtLeast(Viewer), ""),
         ("post", ["jobs", _, "update"]) => (owner, r#"{"nice": 1}"#),
         ("post", ["jobs", _, "cancel-tasks" | "kill-tasks"]) => (owner, r#"{"indexes": [[0, 0]]}"#),
         ("post", ["jobs", _, "resubmit"]) => (Access::OwnerOnly, "{}"),

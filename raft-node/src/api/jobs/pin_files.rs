@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use proto::{error, reason, v1};
 use statemachine::command::CapturePurpose;
-use statemachine::record::{Job, StoredReply};
+use statemachine::record::{Job, Role, StoredReply};
 use statemachine::{JobId, RequestId, State};
 use tonic::Status;
 use vocabulary::removal::{EVERYTHING, is_removed, normalized};
 
 use super::history::HistoryReadError;
+use crate::api::security::users::check_rights;
 use crate::api::{Api, requests};
 use crate::auth::authenticate::Person;
 use crate::files::captures::{self, Origin};
@@ -30,8 +31,15 @@ impl Api {
         let job = JobId(request.job_id);
         let path = normalized(&request.path);
         self.context()?;
-        self.check_reader(person, job).await?;
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        // A pin counts towards the quota of the job's user, and may pause the job, so reading rights are not enough.
+        if let Some(person) = person
+            && person.role < Role::Operator
+        {
+            let record = state.unstarted_task(job).map_or(job, |(array, _)| array);
+            let (record, _) = self.read_with_repair(|| ready(self.records(&state, record))).await?;
+            check_rights(&state, person, job, (record.user, record.tenant), "pinning its files")?;
+        }
         // The command depends on the job's state, so a repeated request must not make it again.
         let pin = match state.requests.get(&request_id).map(|known| known.reply) {
             Some(StoredReply::Job(pin)) if State::is_pin(pin) => pin,
