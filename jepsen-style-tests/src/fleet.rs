@@ -322,6 +322,7 @@ impl Agent {
             takes_changes: true,
             is_syncing_results: false,
             jobs_with_results: 0,
+            keep_output_ms: 0,
             activity: self.activity(),
             loads: self.loads(),
             host_load: None,

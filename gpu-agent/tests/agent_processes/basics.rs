@@ -279,7 +279,7 @@ async fn expired_attempt_directories_are_removed_unless_still_in_use() {
     let logs = v1::agent_logs_client::AgentLogsClient::connect(format!("http://{address}")).await.unwrap();
     let gone = logs.clone().read_log(v1::ReadLogRequest { token: 52, follow: true, ..Default::default() }).await;
     let gone = gone.unwrap_err().message().to_owned();
-    assert!(gone.contains("removed on 2") && gone.contains("--keep-output"), "{gone}");
+    assert!(gone.contains("removed on 2") && gone.contains("--keep-files"), "{gone}");
     // Another agent on the same directory, whose memory of ends is gone with the records.
     site.kill_agent();
     leader.state().reports.clear();

@@ -26,6 +26,7 @@ pub struct State {
     pub health: Vec<v1::GpuHealthFact>,
     /// The last reported reason why the node takes no work.
     pub unfit: String,
+    pub disk_filler: u64,
     /// Delays the next health report; with `true`, also rejects it.
     pub next_health: Option<(Duration, bool)>,
     pub heartbeats: u64,
@@ -58,6 +59,8 @@ pub struct State {
     pub elsewhere: bool,
     /// Jobs whose results are inputs.
     pub pinned: Vec<u64>,
+    /// 0 = the agent's own retention holds.
+    pub keep_files_ms: u64,
     bodies: BTreeMap<u64, v1::JobBody>,
     leases: BTreeMap<String, Vec<v1::DesiredLease>>,
     nodes: Vec<(Vec<u8>, String)>,
@@ -231,8 +234,8 @@ impl Inputs for Leader {
     }
 
     async fn list_pinned(&self, _: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {
-        let job_ids = self.state().pinned.clone();
-        Ok(Response::new(v1::PinnedJobs { job_ids, tokens: Vec::new() }))
+        let state = self.state();
+        Ok(Response::new(v1::PinnedJobs { job_ids: state.pinned.clone(), keep_ms: state.keep_files_ms }))
     }
 }
 
@@ -319,6 +322,7 @@ impl Agents for Leader {
         let (request, mut state) = (request.into_inner(), self.state());
         state.health.extend(request.facts);
         state.unfit = request.unfit;
+        state.disk_filler = request.disk_filler;
         Ok(Response::new(v1::ReportHealthReply::default()))
     }
 

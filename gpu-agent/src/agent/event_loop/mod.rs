@@ -32,7 +32,7 @@ use super::core::{Action, Core, Event};
 use super::data_dir::attempts::Attempts;
 use super::data_dir::disk_gc::DiskStatus;
 use super::data_dir::io_watchdog::{IoRuntime, IoWatchdog};
-use super::files::uploads::Uploads;
+use super::files::uploads::{Placement, Uploads};
 use super::health::dir_access::DirAccess;
 use super::health::driver_upgrade::DriverMonitor;
 use super::health::gpu_monitor::GpuMonitor;
@@ -403,9 +403,10 @@ impl Agent {
                 }
             }
             Action::Fetch(job_ids) => self.fetch(job_ids),
-            Action::Contain { token, body, restores } => {
+            Action::Contain { token, node_rank, body, restores } => {
                 self.attempt_log.start(&self.core, token, &body.user);
-                self.uploads.prepare(token, self.core.node_id(), *body, restores, self.containers.clone())
+                let placement = Placement { token, node_id: self.core.node_id(), node_rank };
+                self.uploads.prepare(placement, *body, restores, self.containers.clone())
             }
             Action::Launch { set, launches } => self.launch(set, launches),
             Action::Extend { token, deadline } => self.shims.extend(token, deadline),
@@ -448,6 +449,7 @@ impl Agent {
             takes_changes: true,
             is_syncing_results: self.core.has_unsettled() || self.uploads.is_syncing_results(),
             jobs_with_results: self.disk.jobs_with_results(),
+            keep_output_ms: self.options.reported_keep_ms(),
             activity: self.activity.report(),
             loads: self.conditions.last_loads(&self.facts.gpus),
             host_load: host_load::read(),
