@@ -218,8 +218,10 @@ pub struct Policy {
     pub upload_keep_ms: Option<u64>,
     /// Limit on a managed checkpoint, over all nodes of its job.
     pub checkpoint_size_mib: Option<u64>,
-    /// Limit on the newest managed checkpoints of each user's jobs.
+    /// A user's new jobs wait while their stored files take this much.
     pub checkpoint_quota_mib: Option<u64>,
+    /// How long a job's files and output stay after its end; null while each agent has a retention of its own.
+    pub keep_files_ms: Option<u64>,
 }
 
 impl Policy {
@@ -256,6 +258,7 @@ impl Policy {
             upload_keep_ms: policy.uploads.map(|limits| limits.keep_ms),
             checkpoint_size_mib: policy.checkpoint_size_mib,
             checkpoint_quota_mib: policy.checkpoint_quota_mib,
+            keep_files_ms: policy.keep_files_ms,
         }
     }
 }

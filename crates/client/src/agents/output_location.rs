@@ -22,7 +22,7 @@ pub struct OutputLocation {
     pub node: String,
     /// `None` if the node does not answer.
     pub directory: Option<String>,
-    /// Retention after the job's end, if the agent reported it.
+    /// Retention after the job's end, if it is known.
     pub keep_ms: Option<i64>,
     /// `None` while the job runs.
     pub until_unix_ms: Option<i64>,
@@ -62,7 +62,7 @@ impl fmt::Display for OutputLocation {
             write!(f, " in {directory}")?;
         }
         match (self.until_unix_ms, self.keep_ms) {
-            (Some(until), _) => write!(f, ", until {} unless disk space runs low", moment(until)),
+            (Some(until), _) => write!(f, ", until {}", moment(until)),
             (None, Some(keep_ms)) => write!(f, ", for {} after the job ends", output::age(keep_ms)),
             (None, None) => Ok(()),
         }
@@ -91,7 +91,8 @@ pub async fn locate_output(client: &Client, job: &v1::Job) -> Option<OutputLocat
         Some(AgentLogsClient::new(transport).identify(request).await.ok()?.into_inner())
     };
     let agent = tokio::time::timeout(AGENT_TIMEOUT, query).await.ok().flatten().unwrap_or_default();
-    let keep_ms = Some(i64::try_from(agent.keep_output_ms).unwrap_or(i64::MAX)).filter(|keep_ms| *keep_ms != 0);
+    let keep_ms = if job.keep_files_ms != 0 { job.keep_files_ms } else { agent.keep_output_ms };
+    let keep_ms = (keep_ms != 0).then(|| i64::try_from(keep_ms).unwrap_or(i64::MAX));
     Some(OutputLocation {
         node,
         left_running: agent.left_running,

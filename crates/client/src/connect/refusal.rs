@@ -107,6 +107,7 @@ fn clause_with_options(clause: &str, option_name: OptionName) -> String {
         ("turn_wait_ms", "--turn-wait"),
         ("lease_ms", "--lease"),
         ("upload_keep_ms", "--upload-keep"),
+        ("keep_files_ms", "--keep-files"),
         ("retry.initial_ms", "--retry-initial"),
         ("retry.max_ms", "--retry-max"),
         ("lease_ttl_ms", "--lease-ttl"),

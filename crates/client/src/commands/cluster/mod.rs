@@ -146,6 +146,13 @@ fn level(global: &Global, to: u32) -> Outcome {
     if to > 0 {
         eprintln!("The cluster uses level {}. Replicas that do not support it can no longer join.", reply.level);
     }
+    if !reply.users_at_quota.is_empty() {
+        eprintln!(
+            "The stored files of these users have reached the quota, so their new jobs wait: {}. They can delete files \
+             with ares rm, or you can raise it with ares policy set --checkpoint-quota.",
+            reply.users_at_quota.join(", ")
+        );
+    }
     let newest = reply.replicas.iter().map(|replica| replica.known_level).min().flatten();
     if let Some(newest) = newest.filter(|newest| *newest > reply.level) {
         eprintln!(

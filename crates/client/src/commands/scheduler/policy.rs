@@ -9,6 +9,7 @@ use vocabulary::text::memory;
 use super::exceeding_jobs;
 use super::idle_policy::{self, IdleArgs};
 use crate::connect::calls::read_mode;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
@@ -111,9 +112,12 @@ pub(crate) struct Set {
     /// Maximum size of a managed checkpoint, over all nodes of its job
     #[arg(long, value_name = "SIZE")]
     checkpoint_size: Option<String>,
-    /// Maximum total size of the newest managed checkpoints of one user's jobs
+    /// Space for the stored files of one user's jobs; once it is used up, their new jobs wait
     #[arg(long, value_name = "SIZE")]
     checkpoint_quota: Option<String>,
+    /// How long a job's files and output are kept after it ends; at least 1d
+    #[arg(long, value_name = "TIME")]
+    keep_files: Option<String>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -122,7 +126,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Set(set) => {
             let request = request(*set)?;
             let client = client(&global)?;
-            let reply = runtime()?.block_on(client.set_policy(request)).map_err(by_options)?;
+            let runtime = runtime()?;
+            runtime.block_on(require_level_of(&client, &request))?;
+            let reply = runtime.block_on(client.set_policy(request)).map_err(by_options)?;
             exceeding_jobs::warn(&reply.exceeding);
             eprintln!("The policy is changed.");
             show(&global)
@@ -176,6 +182,7 @@ pub(crate) fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         uploads: (uploads != v1::UploadLimits::default()).then_some(uploads),
         checkpoint_size_mib: set.checkpoint_size.map(|text| size_mib("--checkpoint-size", &text)).transpose()?,
         checkpoint_quota_mib: set.checkpoint_quota.map(|text| size_mib("--checkpoint-quota", &text)).transpose()?,
+        keep_files_ms: timed("--keep-files", set.keep_files.as_deref())?,
     };
     if request == v1::SetPolicyRequest::default() {
         return Err(Failure::usage("nothing to change").advise(
@@ -230,6 +237,9 @@ fn show(global: &Global) -> Outcome {
             println!("Stall timeout {timeout} by default; startup allowance {}", spelled(policy.stall_startup_ms));
             if let Some((size, quota)) = policy.checkpoint_size_mib.zip(policy.checkpoint_quota_mib) {
                 println!("Checkpoints   up to {} each, and {} per user", memory(size), memory(quota));
+            }
+            if let Some(keep_ms) = policy.keep_files_ms {
+                println!("Keep files    for {} after their job ends", spelled(keep_ms));
             }
             if let Some(v1::UploadLimits { max_mib, max_files, quota_mib, keep_ms }) = policy.uploads {
                 println!(

@@ -114,6 +114,7 @@ fn policy_table(policy: v1::SetPolicyRequest) -> Value {
         uploads,
         checkpoint_size_mib,
         checkpoint_quota_mib,
+        keep_files_ms,
     } = policy;
     let v1::UploadLimits { max_mib, max_files, quota_mib, keep_ms } = uploads.unwrap_or_default();
     let rows = [
@@ -140,6 +141,7 @@ fn policy_table(policy: v1::SetPolicyRequest) -> Value {
         ("upload-keep", json!(spelled(keep_ms))),
         ("checkpoint-size", json!(checkpoint_size_mib.map(spelled_mib))),
         ("checkpoint-quota", json!(checkpoint_quota_mib.map(spelled_mib))),
+        ("keep-files", json!(keep_files_ms.map(spelled))),
     ];
     table(&rows, idle)
 }

@@ -21,6 +21,7 @@ use vocabulary::site::TENANTS;
 
 use super::scheduler::{exceeding_jobs, object_key, warnings};
 use crate::connect::calls::read_mode;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::describe;
 use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
@@ -97,6 +98,7 @@ fn apply(args: &FileArgs, dry_run: bool, global: &Global) -> Outcome {
     let send = |objects: &[Object], dry_run: bool| -> Result<v1::ApplySiteReply, Failure> {
         let site = Some(request::build(objects)?);
         let request = v1::ApplySiteRequest { request_id: proto::request_id(), site, prune: args.prune, dry_run };
+        runtime.block_on(require_level_of(&client, &request))?;
         Ok(runtime.block_on(client.apply_site(request))?)
     };
     let reply =

@@ -64,8 +64,10 @@ pub(super) struct PolicyChange {
     upload_keep_ms: Option<u64>,
     /// Limit on a managed checkpoint, over all nodes of its job.
     checkpoint_size_mib: Option<u64>,
-    /// Limit on the newest managed checkpoints of each user's jobs.
+    /// A user's new jobs wait while their stored files take this much.
     checkpoint_quota_mib: Option<u64>,
+    /// How long a job's files and output stay after its end; at least a day.
+    keep_files_ms: Option<u64>,
     /// Whose jobs may share a GPU.
     #[schemars(extend("enum" = ["anyone", "same-user", "off"]))]
     gpu_sharing: Option<String>,
@@ -159,6 +161,7 @@ pub(super) async fn set(
         preempt_grace_ms: change.preempt_grace_ms,
         checkpoint_size_mib: change.checkpoint_size_mib,
         checkpoint_quota_mib: change.checkpoint_quota_mib,
+        keep_files_ms: change.keep_files_ms,
         turn_gpu_ms: change.turn_gpu_ms,
         turn_run_ms: change.turn_run_ms,
         turn_wait_ms: change.turn_wait_ms,
@@ -171,6 +174,7 @@ pub(super) async fn set(
         trace_collector: None,
         uploads,
     };
+    cx.rpc.require_level_of(&request).await?;
     let reply = cx
         .rpc
         .change(call!(tenants, set_policy, request))

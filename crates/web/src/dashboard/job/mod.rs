@@ -361,6 +361,14 @@ fn described(job: &v1::Job) -> Markup {
         ("GPU hours", html! { @if let Some(hours) = gpu_hours { (format!("{hours:.1}")) } }),
         ("Time limit", html! { @if spec.limit_ms > 0 { (span(spec.limit_ms as i64)) } @else { "none" } }),
         ("Priority", html! { (spec.priority) @if !spec.priority_class.is_empty() { " (" (spec.priority_class) ")" } }),
+        (
+            "Files",
+            html! {
+                @if let Some(date) = view::files_date(job) {
+                    "kept until " (moment(date, true)) (view::reader_remark(job))
+                }
+            },
+        ),
         ("Removed", html! { @for removal in &job.removals { div { bdi { (view::describe_removal(removal)) } } } }),
         ("Labels", code(&labels.join(" "))),
         (
