@@ -80,7 +80,7 @@ fn each_task_reads_the_shard_with_its_index() {
     for suffix in ["", ":ro"] {
         let input = format!("--input={source}:data/%a.txt{suffix}");
         let array =
-            cluster.submit(&["--retries=0", "--array=0-2", &input], r#"[ "$(cat data/*)" = $ARES_ARRAY_TASK_ID ]"#);
+            cluster.submit(&["--retries=0", "--array=0-2", &input], r#"[ "$(cat data/*)" = $ARES_TASK_INDEX ]"#);
         cluster.ares(&["wait", &array]).ok();
     }
 }
@@ -119,7 +119,9 @@ fn a_child_gets_its_parents_changes_to_the_upload_and_changes_only_its_own_copy(
         fs::write(project.join(name), "uploaded").unwrap();
     }
     let mark = format!("--env=MARK={}", cluster.path("child").display());
-    run(&cluster, &[&format!("--upload={}", project.display()), &mark], PARENT);
+    let parent =
+        cluster.ares(&["submit", "--upload", "project", "--retries=0", &mark, "--", "sh", "-c", PARENT]).ok().out;
+    cluster.until_state(parent.trim(), "SUCCEEDED");
     let child = fs::read_to_string(cluster.path("child")).unwrap();
     let results = cluster.json(&["fetch", child.trim()]);
     assert_eq!(Vec::from_iter(results.as_array().unwrap().iter().map(|file| &file["path"])), ["log"]);

@@ -190,7 +190,7 @@ impl Uploads {
 
     async fn stage(&self, placement: Placement, body: &v1::JobBody, restores: bool) -> Result<(), Failure> {
         let Self { client, trees, attempts, filling, .. } = self;
-        let Placement { token, node_id, node_rank } = placement;
+        let Placement { token, node_id, .. } = placement;
         let owner = trees.owner(&body.user).await?;
         let dir = staging_dir(attempts, token);
         match &body.upload {
