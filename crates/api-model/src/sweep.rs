@@ -188,7 +188,7 @@ pub(crate) mod tests {
         matching.map(|(index, _)| IndexRange { first: index, last: index }).collect()
     }
 
-    fn now<T>(future: impl Future<Output = Result<T, Infallible>>) -> T {
+    pub(crate) fn now<T>(future: impl Future<Output = Result<T, Infallible>>) -> T {
         let Poll::Ready(Ok(value)) = pin!(future).poll(&mut Context::from_waker(Waker::noop())) else {
             unreachable!("the arrays are in memory")
         };

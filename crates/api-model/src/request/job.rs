@@ -11,7 +11,10 @@ use serde::Deserialize;
 
 use super::gpus::share_milli;
 use super::values::{MAX_DURATION_MS, at_least, device_counts, parse_device, parse_price, rank_variables};
-use super::{Dependency, GpuCount, Gpus, Input, Items, JobInput, Mount, RankVariables, Warning, defaults, json, mail};
+use super::{
+    Dependency, GpuCount, Gpus, Input, Items, JobInput, Mount, ParentJob, RankVariables, Warning, defaults, json, mail,
+    site_defaults,
+};
 use crate::schema::request_conventions;
 use crate::view::spelled;
 
@@ -331,17 +334,21 @@ pub struct JobRequest {
     #[schemars(description = "Digest of an archive from PUT /v1/uploads/{digest}; each attempt runs in its own copy")]
     pub upload: Option<String>,
     /// Wait for JOB to succeed, and copy its file or directory PATH to this job. It goes to the job's directory on each
-    /// node, and for the tasks of an array to INDEX/PATH. May be repeated
+    /// node, and for the tasks of an array to INDEX/PATH. JOB@now:PATH takes it as it is now, without waiting. PATH:ro
+    /// is stored once per node, and read-only. In an array, %a is the task's index: data:shards/%a.tar or 20_%a:out. May
+    /// be repeated
     #[arg(long, value_name = "JOB:PATH", help_heading = FILES)]
     #[serde(rename = "inputs")]
     #[schemars(length(max = 64))]
     #[schemars(description = "Results of other jobs to wait for, and to copy into the job's directory on each node")]
     pub input: Vec<Input<JobInput>>,
-    /// Let every attempt find DIR as the last one left it, on any node [default DIR: all of the job's results]
+    /// Keep only DIR for the next attempt, to leave scratch files out. By default, a job finds its whole own directory
+    /// again on any node; --persist= turns that off. Without DIR, even a brief job's files get two copies from the start
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = ".", help_heading = FILES)]
     #[schemars(length(max = 1_024))]
     #[schemars(
-        description = "A directory of the job's own that every attempt finds as the last one left it; . = all results"
+        description = "The part of the job's own directory that every attempt finds as the last one left it. By \
+                       default all results; . also gives a brief job's two copies, and an empty string turns it off"
     )]
     pub persist: Option<String>,
     /// Read job options, such as gpus = 2, from a file; the command line and script directives override it
@@ -458,6 +465,11 @@ pub struct JobRequest {
     #[arg(skip)]
     #[schemars(length(max = 128))]
     pub git_commit: String,
+    /// For a job that is submitted from another job's own directory, in place of directory and upload. It gets that
+    /// job's upload and inputs. Unless its own inputs name that job, it also gets that job's files: the final ones if it
+    /// waits for its end, or else the present ones
+    #[arg(skip)]
+    pub parent: Option<ParentJob>,
     /// The values of a sweep.
     #[arg(skip)]
     #[schemars(with = "Vec<serde_json::Value>", length(min = 1))]
@@ -572,6 +584,7 @@ impl JobRequest {
             upload_directory,
             git_commit,
             persist,
+            parent,
             file: _,
             no_project: _,
             each_line: _,
@@ -658,6 +671,8 @@ impl JobRequest {
             container_env.clone_from(&env);
             container_env.retain(|name, _| !exported.contains(name));
         }
+        // An empty field alone stands for the default.
+        let is_persist_off = persist.as_deref() == Some("");
         let body = v1::Body {
             argv: command,
             env,
@@ -677,6 +692,7 @@ impl JobRequest {
             mounts: mount.into_iter().map(|mount| mount.value().into()).collect(),
             workdir,
             persist: persist.unwrap_or_default(),
+            parent: parent.map(v1::Parent::from),
             container_env,
             attached: (attached != v1::Attached::default()).then_some(attached),
             inputs: input.into_iter().map(|input| input.value().into()).collect(),
@@ -732,7 +748,7 @@ impl JobRequest {
             image,
             body: Some(body),
             abroad: is_federated.then_some(abroad),
-            explicit_options: Vec::new(),
+            explicit_options: if is_persist_off { vec![site_defaults::PERSIST.to_owned()] } else { Vec::new() },
         }
     }
 }

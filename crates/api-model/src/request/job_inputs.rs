@@ -3,18 +3,89 @@
 use std::collections::BTreeMap;
 
 use proto::v1;
+use vocabulary::removal::{EVERYTHING, normalized};
 
+use super::JobInput;
 use crate::sweep::Sweep;
-use crate::tasks::Task;
+use crate::tasks::{self, Task};
+
+/// Stands for the index of the task that reads an input.
+pub const INDEX: &str = "%a";
+/// After an input's job: its files as they are now.
+pub const NOW: &str = "@now";
+/// After an input's path.
+pub const READ_ONLY: &str = ":ro";
 
 /// The most tasks that a job can have as inputs. A task counts once for every path.
 pub const MAX_TASKS: usize = 2_000;
+
+/// Refuses what is wrong whichever job the input names. `is_array` describes the job that reads it.
+pub fn check(input: &JobInput, is_array: bool) -> Result<(), &'static str> {
+    let is_by_index = input.same_index || input.path.contains(INDEX);
+    if input.read_only && normalized(&input.path) == EVERYTHING {
+        return Err("the whole directory cannot be read-only; name a file or directory in it");
+    }
+    if is_by_index && input.now {
+        return Err("files as they are now cannot be chosen by a task's index; name their directory");
+    }
+    if is_by_index && !is_array {
+        return Err("only an array or a sweep has a task's index");
+    }
+    Ok(())
+}
+
+/// The indexes of the tasks that the input reads, or `None` if `source` is no array. `named` are those that the user has
+/// chosen, and `reader` is the job with the input.
+pub fn selected_indexes(
+    input: &JobInput,
+    source: &v1::Job,
+    named: Option<Vec<v1::IndexRange>>,
+    reader: &v1::JobSpec,
+) -> Result<Option<Vec<v1::IndexRange>>, String> {
+    let id = source.id;
+    if source.array.is_none() {
+        return if input.same_index { Err(format!("job {id} is not an array")) } else { Ok(None) };
+    }
+    if input.now {
+        return Err(format!("job {id} is an array; only one task's files can be taken as they are now"));
+    }
+    if input.same_index {
+        return own_indexes(source, reader).map(Some);
+    }
+    if input.path.contains(INDEX) {
+        return Err(format!(
+            "job {id} is an array; with {INDEX} in the path, read one task, or that of the same index"
+        ));
+    }
+    let indexes = named.unwrap_or_else(|| tasks::ranges(source).to_vec());
+    let count = tasks::selected(source, &indexes).count();
+    if count > MAX_TASKS {
+        return Err(format!("it names {count} tasks of array {id}, the limit is {MAX_TASKS}; split them among jobs"));
+    }
+    Ok(Some(indexes))
+}
+
+/// The reader's indexes, all of which the source must have.
+fn own_indexes(source: &v1::Job, reader: &v1::JobSpec) -> Result<Vec<v1::IndexRange>, String> {
+    let ranges = reader.array.iter().flat_map(|array| &array.ranges);
+    let mut indexes: Vec<u32> = ranges.flat_map(|range| range.first..=range.last).take(MAX_TASKS + 1).collect();
+    if indexes.len() > MAX_TASKS {
+        return Err(format!("at most {MAX_TASKS} tasks can each read a task of array {}; split the array", source.id));
+    }
+    indexes.sort_unstable();
+    if let Some(index) = indexes.iter().find(|index| tasks::nth_of(tasks::ranges(source), **index).is_none()) {
+        return Err(format!("array {} has no task {index}", source.id));
+    }
+    let mut ranges = indexes.into_iter().map(|index| v1::IndexRange { first: index, last: index }).collect();
+    tasks::join(&mut ranges);
+    Ok(ranges)
+}
 
 /// One input for each of these tasks of the sweep.
 ///
 /// A job has few dependencies. So the reader waits for an array if it reads all of its tasks, and tasks that have already
 /// succeeded share one dependency.
-pub fn of_tasks(sweep: &Sweep, selected: &[v1::IndexRange], path: &str) -> Vec<v1::JobInput> {
+pub fn of_tasks(sweep: &Sweep, selected: &[v1::IndexRange], given: &JobInput) -> Vec<v1::JobInput> {
     let tasks: Vec<Task> = sweep.tasks(selected).collect();
     let mut counts = BTreeMap::<u64, usize>::new();
     tasks.iter().for_each(|task| *counts.entry(task.array).or_default() += 1);
@@ -29,27 +100,41 @@ pub fn of_tasks(sweep: &Sweep, selected: &[v1::IndexRange], path: &str) -> Vec<v
             task.id
         };
         let position = v1::InputTask { array_job_id: task.array, index: task.index, awaited_job_id };
-        v1::JobInput { job_id: task.id, path: path.to_owned(), task: Some(position) }
+        v1::JobInput { job_id: task.id, task: Some(position), ..given.clone().into() }
     };
     tasks.into_iter().map(input).collect()
 }
 
-/// The job whose success the input waits for.
+/// The job whose success the input waits for; 0 for a pin, which waits for none.
 pub fn awaited_job(input: &v1::JobInput) -> u64 {
+    if input.pin != 0 {
+        return 0;
+    }
     input.task.map_or(input.job_id, |task| task.awaited_job_id)
 }
 
-/// The inputs as `--input` takes them: `17:model.pt`, and `20_[0-5,9]:out` for tasks of an array.
+/// The inputs as `--input` takes them: `17:model.pt`, `17@now:out:ro`, and `20_[0-5,9]:out` or `20_%a:out` for tasks of an
+/// array.
 pub fn format(inputs: &[v1::JobInput]) -> Vec<String> {
-    let array = |input: &v1::JobInput| input.task.map(|task| task.array_job_id);
-    let is_same = |one: &v1::JobInput, next: &v1::JobInput| {
-        array(one).is_some() && array(one) == array(next) && one.path == next.path
+    let format = |group: &[v1::JobInput]| {
+        let first = &group[0];
+        // Reruns are younger than their array.
+        let job = match group.iter().filter_map(|input| Some(input.task?.array_job_id)).min() {
+            Some(array) if first.by_index => format!("{array}_{INDEX}"),
+            Some(array) => format!("{array}_[{}]", indexes(group)),
+            None if first.pin != 0 => format!("{}{NOW}", first.job_id),
+            None => first.job_id.to_string(),
+        };
+        format!("{job}:{}{}", first.path, if first.read_only { READ_ONLY } else { "" })
     };
-    let format = |group: &[v1::JobInput]| match (array(&group[0]), &group[0]) {
-        (Some(array), first) => format!("{array}_[{}]:{}", indexes(group), first.path),
-        (None, single) => format!("{}:{}", single.job_id, single.path),
-    };
-    inputs.chunk_by(is_same).map(format).collect()
+    inputs.chunk_by(are_of_one_flag).map(format).collect()
+}
+
+fn are_of_one_flag(one: &v1::JobInput, next: &v1::JobInput) -> bool {
+    let Some((task, next_task)) = one.task.zip(next.task) else { return false };
+    let is_same_source =
+        if one.by_index { task.index < next_task.index } else { task.array_job_id == next_task.array_job_id };
+    is_same_source && (&one.path, one.read_only, one.by_index) == (&next.path, next.read_only, next.by_index)
 }
 
 fn indexes(inputs: &[v1::JobInput]) -> String {
@@ -68,10 +153,47 @@ mod tests {
 
     const ALL: [v1::IndexRange; 1] = [v1::IndexRange { first: 0, last: u32::MAX }];
 
+    fn input(path: &str) -> JobInput {
+        JobInput { job: 10, path: path.to_owned(), now: false, read_only: false, same_index: false }
+    }
+
+    fn array(first: u32, last: u32) -> v1::JobSpec {
+        let array = v1::Array { ranges: vec![v1::IndexRange { first, last }], throttle: 0 };
+        v1::JobSpec { array: Some(array), ..Default::default() }
+    }
+
+    #[test]
+    fn contradictory_inputs_are_refused() {
+        assert!(check(&JobInput { read_only: true, ..input("./") }, true).is_err());
+        assert!(check(&JobInput { now: true, ..input("%a.tar") }, true).is_err());
+        assert!(check(&input("%a.tar"), false).is_err());
+        assert!(check(&JobInput { read_only: true, ..input("%a.tar") }, true).is_ok());
+
+        let sweep = Arrays(&[(10, 0, "sss")]).sweep(10);
+        for wrong in [JobInput { now: true, ..input("out") }, input("%a.tar")] {
+            assert!(selected_indexes(&wrong, sweep.array(), None, &array(0, 2)).is_err());
+        }
+    }
+
+    #[test]
+    fn each_task_reads_the_task_of_its_index_or_its_rerun() {
+        let sweep = Arrays(&[(10, 0, "sfss"), (20, 10, "-s")]).sweep(10);
+        let same = JobInput { same_index: true, read_only: true, ..input("out") };
+        let indexes = selected_indexes(&same, sweep.array(), None, &array(1, 2)).unwrap().unwrap();
+        let inputs = of_tasks(&sweep, &indexes, &same);
+        assert_eq!(
+            inputs.iter().map(|input| (input.job_id, input.by_index)).collect::<Vec<_>>(),
+            [(21, true), (13, true)]
+        );
+        assert_eq!(format(&inputs), ["10_%a:out:ro"]);
+        assert!(selected_indexes(&same, sweep.array(), None, &array(3, 4)).is_err());
+        assert!(selected_indexes(&same, &v1::Job::default(), None, &array(0, 1)).is_err());
+    }
+
     #[test]
     fn a_reader_waits_for_the_reruns_of_failed_tasks_and_never_for_their_array() {
         let sweep = Arrays(&[(10, 0, "sfsffr"), (20, 10, "-s-f"), (30, 10, "---rr")]).sweep(10);
-        let inputs = of_tasks(&sweep, &ALL, "out");
+        let inputs = of_tasks(&sweep, &ALL, &input("out"));
         assert_eq!(inputs.iter().map(|input| input.job_id).collect::<Vec<_>>(), [11, 21, 13, 31, 32, 16]);
         assert_eq!(inputs.iter().map(awaited_job).collect::<Vec<_>>(), [11, 11, 11, 30, 30, 16]);
     }
@@ -79,14 +201,14 @@ mod tests {
     #[test]
     fn an_array_expands_to_its_tasks_and_is_formatted_as_one_input() {
         let sweep = Arrays(&[(17, 0, "---srr---r")]).sweep(17);
-        let mut all = of_tasks(&sweep, &ALL, "out");
+        let mut all = of_tasks(&sweep, &ALL, &input("out"));
         assert_eq!(all.iter().map(|input| input.job_id).collect::<Vec<_>>(), [18, 19, 20, 21]);
         assert!(all.iter().all(|input| awaited_job(input) == 17));
-        let some = of_tasks(&sweep, &[v1::IndexRange { first: 5, last: 20 }], "log");
+        let some = of_tasks(&sweep, &[v1::IndexRange { first: 5, last: 20 }], &input("log"));
         assert_eq!(some.iter().map(awaited_job).collect::<Vec<_>>(), [20, 21]);
 
         all.extend(some);
-        all.push(v1::JobInput { job_id: 4, path: "log".into(), task: None });
+        all.push(v1::JobInput { job_id: 4, path: "log".into(), ..Default::default() });
         assert_eq!(format(&all), ["17_[3-5,9]:out", "17_[5,9]:log", "4:log"]);
     }
 }

@@ -27,12 +27,43 @@ pub fn check_level(name: &str, level: u32) -> Result<(), String> {
     Ok(())
 }
 
+impl NeedsLevel for v1::JobSpec {
+    fn new_field(&self) -> Option<NewField> {
+        let body = self.body.as_ref()?;
+        if body.parent.is_some() {
+            return Some(NewField { flag: "a job without --upload from another job's directory", key: "parent" });
+        }
+        if body.inputs.iter().any(|input| input.pin != 0) {
+            return Some(NewField { flag: "--input with @now", key: "an input with now" });
+        }
+        if body.inputs.iter().any(|input| input.read_only) {
+            return Some(NewField { flag: "--input with :ro", key: "an input with read_only" });
+        }
+        if body.inputs.iter().any(|input| input.by_index) {
+            return Some(NewField { flag: "--input with %a", key: "an input with %a or same_index" });
+        }
+        None
+    }
+}
+
 impl NeedsLevel for v1::UpdateJobRequest {
     fn new_field(&self) -> Option<NewField> {
         if self.limit_change_ms != 0 {
             return Some(NewField { flag: "a time limit with + or -", key: "limit_change_ms" });
         }
         None
+    }
+}
+
+impl NeedsLevel for v1::SetPolicyRequest {
+    fn new_field(&self) -> Option<NewField> {
+        self.keep_files_ms.map(|_| NewField { flag: "--keep-files", key: "keep_files_ms" })
+    }
+}
+
+impl NeedsLevel for v1::ApplySiteRequest {
+    fn new_field(&self) -> Option<NewField> {
+        self.site.as_ref()?.policy.as_ref()?.new_field()
     }
 }
 
@@ -59,6 +90,20 @@ mod tests {
         assert!(v1::UpdateJobRequest { limit_ms: Some(1), ..Default::default() }.new_field().is_none());
         assert!(v1::SetReservationRequest { duration_change_ms: 1, ..Default::default() }.new_field().is_some());
         assert!(v1::SetReservationRequest::default().new_field().is_none());
+        assert!(v1::SetPolicyRequest { keep_files_ms: Some(1), ..Default::default() }.new_field().is_some());
+    }
+
+    #[test]
+    fn a_parent_and_each_new_kind_of_input_are_gated() {
+        let is_new = |request: &str| {
+            serde_json::from_str::<crate::request::JobRequest>(request).unwrap().into_spec().new_field().is_some()
+        };
+        assert!(is_new(r#"{"parent": {"job": 1, "root": "/w"}}"#));
+        for field in ["now", "read_only", "same_index"] {
+            assert!(is_new(&format!(r#"{{"inputs": [{{"job": 1, "path": "a", "{field}": true}}]}}"#)), "{field}");
+        }
+        assert!(is_new(r#"{"inputs": [{"job": 1, "path": "%a"}]}"#));
+        assert!(!is_new(r#"{"inputs": [{"job": 1, "path": "a"}], "persist": ""}"#));
     }
 
     /// A field that is added to one of these requests stops this test from compiling. Before you list it here, return it
@@ -80,8 +125,10 @@ mod tests {
         let v1::Body {
             gpu_indexes: _, no_rank_variables: _, attached: _, terminal: _, warning: _, upload: _, signal_scope: _,
             batch_signal: _, stall_pattern: _, stall_file: _, inputs: _, ready: _, persist: _, auto_rank_variables: _,
-            argv: _, env: _, cwd: _, cwd_inode: _, input: _, mounts: _, workdir: _, container_env: _,
+            argv: _, env: _, cwd: _, cwd_inode: _, input: _, mounts: _, workdir: _, container_env: _, parent: _,
         } = Default::default();
+        let v1::JobInput { job_id: _, path: _, task: _, pin: _, read_only: _, by_index: _, replaces: _ } =
+            Default::default();
         let v1::Attached {
             script: _, items: _, stdout: _, stderr: _, once: _, slurm: _, mail_types: _, json_items: _, appends: _,
             known_as: _, mail_user: _,
@@ -113,7 +160,7 @@ mod tests {
         } = Default::default();
         let v1::SetPolicyRequest {
             preempt_grace_ms: _, checkpoint_size_mib: _, checkpoint_quota_mib: _, trace_collector: _, idle: _,
-            gpu_sharing: _, lease_ms: _, stall_timeout_ms: _, stall_startup_ms: _, uploads: _,
+            gpu_sharing: _, lease_ms: _, stall_timeout_ms: _, stall_startup_ms: _, uploads: _, keep_files_ms: _,
             default_priority_class: _, max_priority: _, request_id: _, order: _, reservations: _, aged_after_ms: _,
             min_run_ms: _, preemptions: _, claim_ms: _, turn_gpu_ms: _, turn_run_ms: _, turn_wait_ms: _,
         } = Default::default();

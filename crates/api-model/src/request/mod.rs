@@ -4,6 +4,7 @@
 //! A new field goes into `job.rs` (definition, request to gRPC), `spec.rs` (gRPC to flags) and `levels.rs`. They
 //! destructure exhaustively, so the build fails until the field is in each.
 
+pub mod child;
 pub mod defaults;
 mod gpus;
 mod input;
@@ -12,6 +13,7 @@ pub mod job_inputs;
 mod json;
 mod levels;
 pub mod mail;
+pub mod pins;
 #[cfg(test)]
 mod python;
 mod service;
@@ -29,6 +31,11 @@ pub use levels::{NeedsLevel, NewField, check_level};
 pub use service::{InstanceRange, ServiceOptions};
 pub use spec::{FIELD_FLAGS, FlagValue, Flags, field_key};
 pub use values::{
-    Dependency, Items, JobInput, Mount, RankVariables, Warning, format_mount, format_price, is_boolean_word, item_line,
-    parse_device, parse_price,
+    Dependency, Items, JobInput, Mount, ParentJob, RankVariables, Warning, format_mount, format_price, is_boolean_word,
+    item_line, parse_device, parse_price,
 };
+
+/// The ID of a request that another one entails. It is the same whenever that one is repeated.
+pub(crate) fn derived_request_id(outer_id: &[u8], name: &str) -> Vec<u8> {
+    proto::named::digest(&format!("{}/{name}", proto::request_text(outer_id))).as_bytes().to_vec()
+}

@@ -31,6 +31,7 @@ impl Key {
     }
 }
 
+pub(super) const PERSIST: &str = "persist";
 const GPU_TYPE: &str = "gpu-type";
 const GPU_MODEL_FIELDS: &[&str] = &["gpu_type", "gpu_types", "min_gpu_mem", "min_gpu_mem_mib"];
 const SIZE_FIELDS: &[&str] =
@@ -59,8 +60,7 @@ pub const KEYS: &[Key] = &[
         |job, site| fill(&mut job.spec.checkpoint_signal, &site.spec.checkpoint_signal)),
     Key::new("signal-scope", &["signal_scope"], always,
         |job, site| fill(&mut job.body.signal_scope, &site.body.signal_scope)),
-    Key::new("persist", &["persist"], is_batch_job_in_own_directory,
-        |job, site| fill(&mut job.body.persist, &site.body.persist)),
+    Key::new(PERSIST, &["persist"], is_batch_job_in_own_directory, merge_persist),
     Key::new("stall-pattern", &["stall_pattern", "stall_file"], always,
         |job, site| fill(&mut job.body.stall_pattern, &site.body.stall_pattern)),
     // `ares run` and the Slurm commands send 0, which stays.
@@ -86,6 +86,15 @@ pub const KEYS: &[Key] = &[
 pub fn explicit_options(is_set: &dyn Fn(&str) -> bool) -> Vec<String> {
     let overridden = KEYS.iter().filter(|key| key.overridden_by.iter().any(|field| is_set(field)));
     overridden.map(|key| key.name.to_owned()).collect()
+}
+
+/// Whether the job does without a persistent directory, which it would have by default.
+pub fn is_persist_off(spec: &v1::JobSpec) -> bool {
+    names_persist(spec) && spec.body.as_ref().is_some_and(|body| body.persist.is_empty())
+}
+
+fn names_persist(spec: &v1::JobSpec) -> bool {
+    spec.explicit_options.iter().any(|name| name == PERSIST)
 }
 
 /// The keys that flags such as `--mem=4G` set.
@@ -174,6 +183,13 @@ fn merge_env(job: &mut Parts, site: &Parts) {
     merge(&mut job.body.env, &site.body.env);
 }
 
+fn merge_persist(job: &mut Parts, site: &Parts) {
+    fill(&mut job.body.persist, &site.body.persist);
+    if job.body.persist.is_empty() && names_persist(&site.spec) {
+        job.spec.explicit_options.push(PERSIST.to_owned());
+    }
+}
+
 fn merge_gpus(job: &mut Parts, site: &Parts) {
     job.shape.nodes = site.shape.nodes;
     job.shape.gpus_per_rank = site.shape.gpus_per_rank;
@@ -248,6 +264,15 @@ mod tests {
             "gpu_ids": "uuid", "rank_variables": true, "env": { "A": "" }, "mail_types": [],
         }));
         assert_eq!(merged(own.clone(), site, &keys), own);
+    }
+
+    #[test]
+    fn a_site_turns_persistence_off_unless_the_job_names_a_directory() {
+        let is_off = |job: Value, site: Value| is_persist_off(&merged(spec(&job), spec(&site), &Vec::from_iter(KEYS)));
+        assert!(is_off(json!({}), json!({ "persist": "" })));
+        assert!(is_off(json!({ "persist": "" }), json!({ "persist": "out" })));
+        assert!(!is_off(json!({ "persist": "out" }), json!({ "persist": "" })));
+        assert!(!is_off(json!({}), json!({})));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use crate::view::{format_gpus, spelled};
 use proto::v1;
 
-use super::{GpuCount, defaults, format_mount, format_price, job_inputs};
+use super::{GpuCount, defaults, format_mount, format_price, job_inputs, site_defaults};
 
 /// The value of a flag. Sizes, signals and indexes are formatted by the client, which also parses them.
 #[derive(Debug)]
@@ -28,6 +28,7 @@ impl Flags {
     /// The flags that submit `spec` again, without defaults. Leaves out the command with its script and items, the
     /// environment, and what applied to the first run only: hold, times and dependencies.
     pub fn from_spec(spec: v1::JobSpec) -> Self {
+        let is_persist_off = site_defaults::is_persist_off(&spec);
         let v1::JobSpec {
             name,
             priority,
@@ -92,6 +93,8 @@ impl Flags {
             stall_file,
             ready,
             persist,
+            // It follows from where a job is submitted.
+            parent: _,
             auto_rank_variables,
             mounts,
             workdir,
@@ -178,6 +181,7 @@ impl Flags {
         }
         job_inputs::format(&inputs).into_iter().for_each(|input| flags.text("--input", input));
         flags.text("--persist", persist);
+        flags.push_if(is_persist_off, "--persist=", FlagValue::Switch);
         flags.text("--stdout", stdout);
         flags.text("--stderr", stderr);
         flags.text_if(appends, "--open-mode", "append");

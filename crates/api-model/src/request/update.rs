@@ -76,7 +76,7 @@ mod tests {
     const FIXED: &[(&str, &str)] = &[
         (
             "command script items each_line from_json env env_file export chdir cwd_inode known_as upload upload_directory
-             git_commit input persist stdout stderr open_mode image mount workdir exported",
+             git_commit input persist parent stdout stderr open_mode image mount workdir exported",
             "a manager of the job could otherwise run code, or read and write files, as its user",
         ),
         (

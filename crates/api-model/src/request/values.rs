@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+use super::{job_inputs, pins};
 use crate::schema::request_conventions;
 
 /// Ten years.
@@ -54,14 +55,47 @@ impl From<v1::After> for Dependency {
 pub struct JobInput {
     /// The ID of a job, an array or an array's task. The files of an array's tasks go to directories named after their indexes
     pub job: u64,
-    /// A file or directory, relative to the directories of both jobs
+    /// A file or directory, relative to the directories of both jobs. In an array, %a is each task's index
     #[schemars(length(min = 1, max = 1_024))]
     pub path: String,
+    /// Take the path as it is now, instead of waiting for the job to succeed
+    #[serde(default)]
+    pub now: bool,
+    /// Store it once on each node, and mount it read-only
+    #[serde(default)]
+    pub read_only: bool,
+    /// Both jobs are arrays, and each task gets only the files of the task with its own index, directly at path
+    #[serde(default)]
+    pub same_index: bool,
 }
 
 impl From<JobInput> for v1::JobInput {
-    fn from(JobInput { job, path }: JobInput) -> Self {
-        Self { job_id: job, path, task: None }
+    fn from(JobInput { job, path, now, read_only, same_index }: JobInput) -> Self {
+        let pin = if now { pins::PENDING } else { 0 };
+        let by_index = same_index || path.contains(job_inputs::INDEX);
+        Self { job_id: job, path, task: None, pin, read_only, by_index, replaces: false }
+    }
+}
+
+/// The job from whose own directory this one is submitted
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline)]
+pub struct ParentJob {
+    /// Its ID, as in ARES_JOB_ID
+    pub job: u64,
+    /// The absolute path of its directory. In the command, script and variables, the new job's own replaces it
+    #[schemars(length(min = 1, max = 4_096))]
+    pub root: String,
+    /// The relative path in which the new job starts; by default the top
+    #[serde(default)]
+    #[schemars(length(max = 1_024))]
+    pub directory: String,
+}
+
+impl From<ParentJob> for v1::Parent {
+    fn from(ParentJob { job, root, directory }: ParentJob) -> Self {
+        Self { job_id: job, root, directory }
     }
 }
 

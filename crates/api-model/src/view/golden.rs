@@ -44,6 +44,9 @@ fn job() -> v1::Job {
     v1::Job {
         id: 17,
         restore_hold: 0,
+        keep_files_ms: 86_400_000,
+        has_reader: true,
+        has_unsaved_files: false,
         spec: Some(sample::spec()),
         user: "ann".into(),
         state: "FAILED".into(),

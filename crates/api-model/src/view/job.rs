@@ -12,7 +12,9 @@ use super::attempt::{Attempt, Checkpoint, CheckpointSnapshot, JobResult, JobServ
 use super::federation::{Loan, price};
 use super::format::{Timestamp, gpu_share, non_empty, non_zero, token};
 use super::note::JobNote;
+use super::retention::files_date;
 use super::run_time::{Ran, gpu_ms};
+use crate::request::site_defaults::is_persist_off;
 
 /// A job, as in `ares show JOB -o json` but without the location of its output.
 #[derive(Serialize, JsonSchema)]
@@ -72,6 +74,10 @@ pub struct Job {
     pub checkpoint_warnings: Vec<String>,
     /// The removals of its files.
     pub removals: Vec<Removal>,
+    /// When the files in its own directory are deleted; null until it has ended.
+    pub files_kept_until: Option<Timestamp>,
+    /// An unfinished job or a service reads those files, which keeps them beyond that date.
+    pub files_have_reader: bool,
     /// Time limit per attempt; 0 means no limit.
     pub limit_ms: u64,
     /// How long an attempt keeps running without reaching the replicas.
@@ -172,7 +178,10 @@ pub struct Job {
     pub workdir: Option<String>,
     /// Results of other jobs that it reads.
     pub inputs: Vec<JobInput>,
-    /// The directory that every attempt finds as the last one left it; `.` = all results.
+    /// The job from whose own directory it was submitted.
+    pub parent: Option<ParentJob>,
+    /// The directory that every attempt finds as the last one left it; `.` = all results, and empty = none. Null is the
+    /// cluster's default, which is all results for a job in its own directory.
     pub persist: Option<String>,
     /// Digest of the upload that it runs in.
     pub upload: Option<String>,
@@ -309,6 +318,7 @@ impl Job {
             no_rank_variables,
             signal_scope,
             persist,
+            parent,
             batch_signal,
             stall_pattern,
             stall_file,
@@ -353,6 +363,8 @@ impl Job {
             checkpoint_snapshots: job.checkpoint_snapshots.iter().map(CheckpointSnapshot::new).collect(),
             checkpoint_warnings: job.checkpoint_warnings.clone(),
             removals: job.removals.iter().map(Removal::new).collect(),
+            files_kept_until: files_date(job).and_then(Timestamp::optional),
+            files_have_reader: job.has_reader,
             limit_ms,
             lease_ttl_ms,
             kill_grace_ms,
@@ -402,10 +414,8 @@ impl Job {
             image_digest: non_empty(&job.image_digest),
             mounts: mounts.iter().map(Mount::new).collect(),
             workdir: non_empty(&workdir),
-            inputs: inputs
-                .into_iter()
-                .map(|input| JobInput { job: input.job_id, path: input.path, index: input.task.map(|task| task.index) })
-                .collect(),
+            inputs: inputs.into_iter().map(JobInput::new).collect(),
+            parent: parent.map(|parent| ParentJob { job: parent.job_id, directory: non_empty(&parent.directory) }),
             upload_directory: upload.as_ref().and_then(|upload| non_empty(&upload.directory)),
             git_commit: upload.as_ref().and_then(|upload| non_empty(&upload.git_commit)),
             upload: upload.map(|upload| upload.digest),
@@ -415,7 +425,7 @@ impl Job {
             gpu_ids: if gpu_indexes { "index" } else { "uuid" },
             rank_variables: !no_rank_variables,
             auto_rank_variables,
-            persist: non_empty(&persist),
+            persist: if job.spec.as_ref().is_some_and(is_persist_off) { Some(persist) } else { non_empty(&persist) },
             signal_scope: if signal_scope.is_empty() { "auto".to_owned() } else { signal_scope },
             batch_signal,
             once: attached.once,
@@ -464,6 +474,27 @@ pub struct JobInput {
     /// For one of several tasks of an array: its index, which names the directory that takes its files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub index: Option<u32>,
+    /// The files are a version from the time of the submission.
+    pub now: bool,
+    pub read_only: bool,
+    /// Only the task with this index gets the files, directly at the path.
+    pub same_index: bool,
+}
+
+impl JobInput {
+    fn new(input: v1::JobInput) -> Self {
+        let v1::JobInput { job_id, path, task, pin, read_only, by_index, replaces: _ } = input;
+        let index = task.map(|task| task.index);
+        Self { job: job_id, path, index, now: pin != 0, read_only, same_index: by_index && task.is_some() }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct ParentJob {
+    pub job: u64,
+    /// Where the child starts, within its own directory; null means the top.
+    pub directory: Option<String>,
 }
 
 #[derive(Serialize, JsonSchema)]

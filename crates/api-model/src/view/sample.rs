@@ -69,7 +69,12 @@ pub fn spec() -> v1::JobSpec {
             }),
             mounts: vec![v1::Mount { source: "/data".into(), target: "/d".into(), read_only: true }],
             workdir: "/opt".into(),
-            inputs: vec![v1::JobInput { job_id: 5, path: "out".into(), task: None }],
+            inputs: vec![v1::JobInput { job_id: 5, path: "out".into(), pin: 3, read_only: true, ..Default::default() }],
+            parent: Some(v1::Parent {
+                job_id: 5,
+                root: "/var/lib/ares/work/5-k2/work".into(),
+                directory: "src".into(),
+            }),
             upload: Some(v1::Upload { digest: "ab".repeat(32), directory: "src".into(), git_commit: "c0ffee".into() }),
             container_env: HashMap::from([("PATH".into(), "/opt/bin".into())]),
             terminal: true,
