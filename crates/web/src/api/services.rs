@@ -9,6 +9,7 @@ use proto::{reason, v1};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::jobs::inputs;
 use super::jobs::submission::{as_sent, is_request_field, job_spec};
 use super::params::MAX_DURATION_MS;
 use crate::extract::{Context, JsonBody, Params};
@@ -80,9 +81,10 @@ pub(super) async fn deploy(
     let sent = &raw.json["job"];
     let mut job = job_spec(&cx.rpc, job, &sent.to_string()).await.map_err(nest_job_fields)?;
     job.explicit_options = explicit_options(&|field| sent.get(field).is_some());
+    let request_id = cx.request_id()?;
+    inputs::pin(&cx, &mut job, &request_id).await?;
     let spec = Some(options.into_spec(name, job));
-    let request =
-        v1::DeployServiceRequest { request_id: cx.request_id()?, user: cx.user.clone(), spec, starts_now: false };
+    let request = v1::DeployServiceRequest { request_id, user: cx.user.clone(), spec, starts_now: false };
     let reply = cx.rpc.change(call!(services, deploy_service, request)).await;
     let v1::DeployServiceReply { service, infeasible, .. } =
         reply.map_err(|problem| nest_job_fields(as_sent(problem, sent)).with_fields_of(&raw.json))?;

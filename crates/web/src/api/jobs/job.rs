@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use api_model::request::JobRequest;
 use api_model::request::site_defaults::explicit_options;
+use api_model::request::{JobRequest, pins};
 use api_model::view::{self, Clock, Ran, non_empty};
 use axum::response::NoContent;
 use proto::v1;
@@ -11,10 +11,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use vocabulary::JobState;
 
-use super::fetch;
+use super::filter::FilterParams;
 use super::submission::{as_sent, job_spec};
-use crate::api::job_ids;
-use crate::api::params::{JOB_IDS_PATTERN, JobPath, MAX_JOB_ID, MAX_PAGE_SIZE, unix_ms};
+use super::{fetch, inputs};
+use crate::api::params::{JobPath, MAX_JOB_ID, MAX_PAGE_SIZE};
 use crate::extract::{Context, JsonBody, Params, RawBody};
 use crate::problem::Problem;
 use crate::response::{Created, Json};
@@ -23,7 +23,7 @@ use crate::rpc::{RpcClient, call};
 /// How long a listing scans further pages without a match.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial page token for descending ID order.
-const NEWEST_FIRST_PAGE: &str = "newest-first";
+pub(crate) const NEWEST_FIRST_PAGE: &str = "newest-first";
 /// Time between two tries to follow a job whose replica lost touch with its group.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -43,56 +43,10 @@ pub(super) struct ListParams {
     /// finished jobs. Paging can miss or repeat a job that moves in the meantime.
     #[schemars(extend("enum" = ["newest", "queue"]))]
     order: String,
-    /// Only this user's jobs.
-    user: Option<String>,
-    /// Only this tenant's jobs, excluding its subtenants.
-    tenant: Option<String>,
-    /// Only jobs with this name; * is a wildcard.
-    name: Option<String>,
-    /// Only jobs with these IDs, such as 17,20-29,1000-. In a listing, an array's ID also matches its tasks. For
-    /// events, include the task IDs: 17-1017 for array 17 with 1000 tasks.
-    #[schemars(length(max = 16_384), pattern(JOB_IDS_PATTERN))]
-    jobs: Option<String>,
-    /// Only jobs in these states, including finished ones. Repeat the parameter or separate states with commas.
-    #[schemars(extend("items" = { "enum": JobState::names(JobState::ALL) }))]
-    state: Vec<String>,
-    /// Only jobs with this label: KEY, or KEY=VALUE with * as a wildcard. Repeat it to require several labels.
-    label: Vec<String>,
-    /// Only jobs that ended at or after this time, UTC day or month (2026-11-25, 2026-11). Unfinished jobs are included
-    /// if state selects them.
-    #[schemars(length(max = 64))]
-    since: Option<String>,
-    /// Only jobs that ended before this time, in the same formats.
-    #[schemars(length(max = 64))]
-    until: Option<String>,
-    /// Only the caller's jobs.
-    mine: bool,
+    #[serde(flatten)]
+    by: FilterParams,
     /// List arrays without their tasks.
     whole: bool,
-}
-
-impl ListParams {
-    fn filter(&self, caller: &str) -> Result<v1::JobFilter, Problem> {
-        let (since, until) = (unix_ms("since", self.since.as_deref())?, unix_ms("until", self.until.as_deref())?);
-        if let (true, Some(user)) = (self.mine, &self.user) {
-            return Err(Problem::invalid_field("user", format!("{user:?} cannot be combined with mine")));
-        }
-        let caller = if caller.is_empty() { "anonymous" } else { caller };
-        let is_of_ended = self.state.is_empty() && (since > 0 || until > 0);
-        let one = |value: &Option<String>| value.iter().cloned().collect();
-        Ok(v1::JobFilter {
-            users: if self.mine { vec![caller.to_owned()] } else { one(&self.user) },
-            tenants: one(&self.tenant),
-            names: one(&self.name),
-            states: if is_of_ended { JobState::names(&JobState::OUTCOMES) } else { self.state.clone() },
-            labels: self.label.clone(),
-            since_unix_ms: since,
-            until_unix_ms: until,
-            whole: self.whole,
-            ids: self.jobs.as_deref().map(job_ids::parse).transpose()?.unwrap_or_default(),
-            ..Default::default()
-        })
-    }
 }
 
 /// A page of jobs in the requested order.
@@ -108,7 +62,8 @@ pub(super) struct Jobs {
 
 pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Result<Json<Jobs>, Problem> {
     let began = Instant::now();
-    let (mut page, filter) = (params.page.clone(), params.filter(&cx.user)?);
+    let mut page = params.page.clone();
+    let filter = v1::JobFilter { whole: params.whole, ..params.by.filter(&cx.user)? };
     if page.is_empty() && params.order != "queue" {
         NEWEST_FIRST_PAGE.clone_into(&mut page);
     }
@@ -214,7 +169,8 @@ pub(super) async fn submit(
     Params(SubmitParams { why }): Params<SubmitParams>,
     JsonBody(job, raw): JsonBody<JobRequest>,
 ) -> Result<Created<view::Submitted>, Problem> {
-    let request = submit_request(&cx, job, &raw).await?;
+    let mut request = submit_request(&cx, job, &raw).await?;
+    inputs::pin(&cx, request.job.get_or_insert_default(), &request.request_id).await?;
     let mut reply =
         cx.rpc.change(call!(jobs, submit_job, request)).await.map_err(|problem| as_sent(problem, &raw.json))?;
     // A caller that lost the first answer follows its job from this revision, and the job may have ended by now.
@@ -231,7 +187,8 @@ pub(super) async fn submit(
 }
 
 pub(super) async fn preview(cx: Context, JsonBody(job, raw): JsonBody<JobRequest>) -> Result<Json<view::Why>, Problem> {
-    let request = submit_request(&cx, job, &raw).await?;
+    let mut request = submit_request(&cx, job, &raw).await?;
+    pins::drop_pending(request.job.get_or_insert_default());
     let why = cx.rpc.read(call!(jobs, preview_job, request)).await.map_err(|problem| as_sent(problem, &raw.json))?;
     Ok(Json(view::Why::new(&why)))
 }

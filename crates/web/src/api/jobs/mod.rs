@@ -1,6 +1,8 @@
 //! The operations that submit, show and change jobs and array tasks.
 
 pub(crate) mod fetch;
+pub(super) mod filter;
+pub(super) mod inputs;
 pub(crate) mod job;
 mod kill;
 mod queue;

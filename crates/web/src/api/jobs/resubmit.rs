@@ -41,7 +41,8 @@ pub(crate) struct Resubmission {
     after: Vec<Dependency>,
     /// Ignore checkpoints. Otherwise unsuccessful jobs get their latest checkpoint in ARES_RESTORE_FROM.
     afresh: bool,
-    /// Resume even if `after` gives the job other inputs. Refused if there is no checkpoint or persistent directory.
+    /// Resume even if `after` gives the job other inputs, or if it succeeded and persists only by default. Refused if
+    /// there is no checkpoint or persistent directory.
     resume: bool,
 }
 

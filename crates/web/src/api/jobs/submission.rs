@@ -2,32 +2,33 @@
 
 use std::sync::LazyLock;
 
-use api_model::request::{Input, Items, JobRequest, field_key, is_boolean_word, job_inputs};
+use api_model::request::{Input, Items, JobRequest, child, field_key, is_boolean_word};
 use job_runtime::variables::RANK_VARIABLES;
 use proto::{reason, v1};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::fetch;
+use super::inputs;
 use crate::problem::{FieldError, Problem};
 use crate::rpc::RpcClient;
 
-/// Converts a request that has passed schema validation. `body_text` is the body as it was sent.
+/// Converts a request that has passed schema validation. `body_text` is the body as it was sent. Pins are still pending.
 pub(crate) async fn job_spec(
     rpc: &RpcClient,
     mut request: JobRequest,
     body_text: &str,
 ) -> Result<v1::JobSpec, Problem> {
     request.items = verbatim_items(body_text)?;
-    let validation = validate(&request);
+    validate(&request)?;
     if request.rank_variables.is_none() && request.auto_rank_variables.is_none() && expands_rank_variable(&request) {
         request.auto_rank_variables = Some(false);
     }
+    let given = std::mem::take(&mut request.input);
     let mut spec = request.into_spec();
-    if let Some(body) = spec.body.as_mut() {
-        body.inputs = expand_arrays(rpc, std::mem::take(&mut body.inputs)).await?;
-    }
-    validation.map(|()| spec)
+    spec.body.get_or_insert_default().inputs = inputs::resolve(rpc, given, &spec).await?;
+    rpc.require_level_of(&spec).await?;
+    child::add_parent_input(rpc, &mut spec).await?;
+    Ok(spec)
 }
 
 /// A job with a single rank has no rank variables by default, and its shell would silently take them for empty.
@@ -36,22 +37,6 @@ fn expands_rank_variable(request: &JobRequest) -> bool {
     texts.any(|text| {
         RANK_VARIABLES.iter().any(|name| text.contains(&format!("${name}")) || text.contains(&format!("${{{name}}}")))
     })
-}
-
-/// Replaces each array by its tasks. The submission itself reports a job that cannot be read.
-async fn expand_arrays(rpc: &RpcClient, inputs: Vec<v1::JobInput>) -> Result<Vec<v1::JobInput>, Problem> {
-    let mut expanded = Vec::new();
-    for input in inputs {
-        let source = fetch::job(rpc, input.job_id).await.ok();
-        match source.filter(|job| job.array.is_some_and(|it| it.tasks as usize <= job_inputs::MAX_TASKS)) {
-            Some(array) => {
-                let sweep = api_model::sweep::Sweep::read(rpc, array).await?;
-                expanded.extend(job_inputs::of_tasks(&sweep, api_model::tasks::ranges(sweep.array()), &input.path));
-            }
-            None => expanded.push(input),
-        }
-    }
-    Ok(expanded)
 }
 
 /// Reads the items from the text, since the validated `Value` has rounded long integers.
@@ -78,6 +63,9 @@ fn validate(request: &JobRequest) -> Result<(), Problem> {
     let directory = &request.chdir;
     if !directory.is_empty() && !directory.starts_with('/') {
         return Err(Problem::invalid_field("directory", format!("{directory:?}; expected an absolute path")));
+    }
+    if request.parent.is_some() && (request.upload.is_some() || !directory.is_empty()) {
+        return Err(Problem::invalid_field("parent", "cannot be combined with directory or upload"));
     }
     check_federation(request)
 }

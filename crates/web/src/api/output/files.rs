@@ -43,7 +43,7 @@ pub(super) struct FileParams {
     /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
-    /// If the final files of a job with `persist` are unreachable, read a copy from before its end.
+    /// If the final files of a job's persistent directory are unreachable, read a copy from before its end.
     allow_stale: bool,
 }
 
@@ -172,7 +172,7 @@ pub(super) struct ListParams {
     /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
-    /// If the final files of a job with `persist` are unreachable, read a copy from before its end.
+    /// If the final files of a job's persistent directory are unreachable, read a copy from before its end.
     allow_stale: bool,
     /// Only files under this directory.
     #[schemars(length(max = 4_096))]

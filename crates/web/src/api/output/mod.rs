@@ -47,5 +47,12 @@ pub(super) fn operations() -> Vec<Operation> {
         Operation::new(Method::DELETE, "/v1/jobs/{id}/files/{*path}", "removeFile", remove_files::one)
             .summary("Delete a file or directory of a job, or of each task of an array, on all nodes")
             .idempotent(),
+        Operation::new(Method::DELETE, "/v1/files", "removeMatchingFiles", remove_files::matching)
+            .summary("Delete all files of the finished jobs that match the filters, on all nodes")
+            .description(
+                "At least one filter is required. Without user, it selects only the caller's jobs. Jobs without a \
+                 directory of their own are skipped, and those whose files are in use are listed in kept.",
+            )
+            .idempotent(),
     ]
 }
