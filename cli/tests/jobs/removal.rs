@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, run};
 
 fn cluster_of(nodes: &[&str]) -> Cluster {
     let mut cluster = Cluster::start();
@@ -30,15 +30,6 @@ fn on_disks(cluster: &Cluster, name: &str) -> usize {
 
 fn listed(cluster: &Cluster, job: &str) -> Vec<Value> {
     cluster.json(&["fetch", job]).as_array().unwrap().iter().map(|file| file["path"].clone()).collect()
-}
-
-/// What an agent asks before it deletes the directory of the job's first attempt.
-fn is_pinned(cluster: &Cluster, job: &str) -> bool {
-    let job = cluster.job(&cluster.json(&["show", job])["id"].to_string());
-    let request = proto::v1::PinnedJobs { job_ids: vec![job.id], tokens: vec![job.attempts[0].token] };
-    let client = proto::Client::new(cluster.servers.clone(), proto::Identity::new("", &cluster.token).unwrap());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(client.list_pinned(request)).unwrap().job_ids == [job.id]
 }
 
 fn until_two_copies(cluster: &Cluster, job: &str) {
@@ -71,8 +62,10 @@ fn a_job_is_removed_from_every_disk_even_of_a_node_that_was_away() {
 
     let node = cluster.job(&job).attempts[0].nodes[0].clone();
     cluster.kill_agent(&node);
-    cluster.ares(&["rm", &job]).ok();
-    cluster.until("the other node has deleted its copy", |cluster| on_disks(cluster, "weights") == 2);
+    let removal = cluster.json(&["rm", &job]);
+    let remaining = ["deleting", "unreachable"].map(|key| removal[key].as_array().unwrap().clone()).concat();
+    assert_eq!(remaining, [node.as_str()]);
+    assert_eq!(on_disks(&cluster, "weights"), 2);
     cluster.agent(&node, &[]);
     cluster.until("the node has deleted its files", |cluster| on_disks(cluster, "weights") == 0);
     assert_eq!((on_disks(&cluster, "other"), on_disks(&cluster, "precious"), size(&cluster)), (3, 1, None));
@@ -82,28 +75,35 @@ fn a_job_is_removed_from_every_disk_even_of_a_node_that_was_away() {
 }
 
 #[test]
-fn a_directory_stays_while_a_job_that_was_submitted_from_it_has_not_ended() {
+fn filters_remove_the_matching_finished_jobs_and_report_those_in_use() {
     let cluster = cluster_of(&["n1"]);
-    let script = "mkdir sub; cd sub; echo true >child.sh; ares submit --hold -- sh child.sh >../child";
-    let hosts = [&[][..], &["--persist=."], &["--array=0-64"]].map(|options| {
-        let host = cluster.submit(options, &format!(r#"[ "${{ARES_TASK_INDEX:-0}}" = 0 ] || exit 0; {script}"#));
-        cluster.until_state(&host, "SUCCEEDED");
-        host
-    });
-    let bystander = cluster.submit(&[], "echo >result");
-    cluster.until_state(&bystander, "SUCCEEDED");
-    cluster.ares(&["rm", &bystander]).ok();
-
-    for (host, first) in hosts.iter().zip([hosts[0].clone(), hosts[1].clone(), format!("{}_0", hosts[2])]) {
-        cluster.ares(&["fetch", &first, "child", "--force", "--to", &cluster.path("").display().to_string()]).ok();
-        let guest = fs::read_to_string(cluster.path("child")).unwrap().trim().to_owned();
-        cluster.ares(&["rm", host]).refused(5, &[&format!("job {guest} ")]);
-        assert!(is_pinned(&cluster, &first));
-        cluster.ares(&["release", &guest]).ok();
-        cluster.until_state(&guest, "SUCCEEDED");
-        assert!(!is_pinned(&cluster, &first));
-        cluster.ares(&["rm", host]).ok();
+    let [old, read] = ["old", "read"].map(|file| cluster.submit(&["--name=run"], &format!("echo >{file}")));
+    let other = cluster.submit(&["--name=other"], "echo >other");
+    let shared = cluster.submit(&["--name=run", "--chdir=/"], "true");
+    let array = cluster.submit(&["--array=0-2", "--retries=0"], "echo >task; [ $ARES_TASK_INDEX = 1 ]");
+    for job in [&old, &read, &other, &shared] {
+        cluster.until_state(job, "SUCCEEDED");
     }
+    cluster.until_state(&array, "FAILED");
+    cluster.submit(&["--hold", "--input", &format!("{read}:read")], "true");
+    for wrong in [&[][..], &["--me", &old, "old"], &["--state=running"], &["--node="]] {
+        cluster.ares(&[&["rm"], wrong].concat()).code(2);
+    }
+    assert_eq!(cluster.json(&["rm", "--until=1d"])["removed"], json!([]));
+    let mut stranger = cluster.command(&["rm", "--since=1d", "-o", "name"]);
+    stranger.env("USER", "stranger");
+    assert_eq!(run(stranger).ok().out, "");
+
+    let id = |job: &str| job.parse::<u64>().unwrap();
+    let ran = cluster.ares(&["rm", "--name=run", "--since=1d", "-o", "json"]).code(5);
+    let removal: Value = serde_json::from_str(&ran.out).unwrap();
+    assert_eq!([&removal["removed"], &removal["kept"][0]["jobs"]], [&json!([id(&old)]), &json!([id(&read)])]);
+    // The node has confirmed it, so there is nothing to wait for.
+    assert_eq!(removal["deleting"], json!([]));
+    assert_eq!(["old", "read", "other"].map(|file| on_disks(&cluster, file) > 0), [false, true, true]);
+
+    assert_eq!(cluster.json(&["rm", "--state=failed"])["removed"], json!([id(&array) + 1, id(&array) + 3]));
+    assert_eq!(listed(&cluster, &array), ["1/task"]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use api_model::request::site_defaults::is_persist_off;
 use api_model::view::persisted_copy;
 use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{Client, v1};
@@ -53,7 +54,8 @@ pub async fn source_of_files(
 /// The only part of the job's directory that a copy has. `None` if that is all of it.
 pub fn copied_part(job: &v1::Job) -> Option<PathBuf> {
     let body = job.spec.as_ref()?.body.as_ref().filter(|body| !matches!(body.persist.as_str(), "" | "."))?;
-    let start = body.upload.as_ref().map_or("", |upload| &upload.directory);
+    let in_upload = body.upload.as_ref().map_or("", |upload| &upload.directory);
+    let start = body.parent.as_ref().map_or(in_upload, |parent| &parent.directory);
     let path = Path::new(start).join(&body.persist);
     Some(path.components().filter(|part| *part != Component::CurDir).collect())
 }
@@ -70,7 +72,7 @@ async fn stand_in(client: &Client, job: &v1::Job, which: OutputSelector, own: &S
     let (last, newest) = (job.attempts.last()?, job.checkpoint_snapshots.first()?);
     let is_of_last_attempt = which.attempt.is_none() && last.token == own.token && newest.attempt == last.attempt;
     let others: Vec<&String> = newest.nodes.iter().filter(|node| **node != own.node).collect();
-    if spec.body.as_ref()?.persist.is_empty() || !is_of_last_attempt || others.is_empty() {
+    if is_persist_off(spec) || !is_of_last_attempt || others.is_empty() {
         return None;
     }
     if probe(client, own).await != Err(UNAVAILABLE) {

@@ -48,6 +48,11 @@ fn is_within_attempt(global: &Global) -> bool {
     std::env::var(job_runtime::variables::INITIAL_SERVER).is_ok_and(|servers| servers == global.server.join(","))
 }
 
+/// The job that this process belongs to, if that is a job of the cluster that it calls.
+pub(crate) fn enclosing_job(global: &Global) -> Option<u64> {
+    if is_within_attempt(global) { numeric_variable("ARES_JOB_ID") } else { None }
+}
+
 /// A lent task has its home's array ID, but calls the partner, where that number is an unrelated job.
 pub fn refuse_home_array(global: &Global, job_id: u64) -> Result<(), Failure> {
     let is_guest = is_within_attempt(global) && std::env::var_os("ARES_HOME_JOB").is_some();

@@ -1,22 +1,25 @@
 //! Resolves the flags of a job request into the values that the cluster gets.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use api_model::request::site_defaults::explicit_options;
-use api_model::request::{Gpus, Input, JobRequest, Warning, is_boolean_word};
+use api_model::request::{Gpus, Input, JobRequest, ParentJob, Warning, is_boolean_word};
 use proto::{Client, v1};
 
 use super::explicit::GivenFields;
 use super::flags::{parse_labels, parse_pairs, texts};
 use super::{
-    container, default_name, dependencies, directory, env_file, environment, federation, files, inputs, mail,
+    child, container, default_name, dependencies, directory, env_file, environment, federation, files, inputs, mail,
     python_path,
 };
 use crate::connect::calls::ahead_ms;
+use crate::connect::feature_level::require_level_of;
 use crate::exit::Failure;
+use crate::global::Global;
 use crate::input::stdin::is_waiting;
 use crate::output::humanize::signal_number;
+use crate::selectors::add_parent_input;
 use crate::settings::{self, Start};
 use crate::submit::slurm_traits::SlurmTraits;
 use crate::values::{
@@ -52,6 +55,8 @@ pub struct JobArgs {
 pub struct FileContext {
     pub project: Option<ProjectDefaults>,
     pub start: Option<Start>,
+    /// The directory that the project uploads, unless the command line has `--upload`.
+    pub default_upload: Option<String>,
     /// Where the submitted script was read from.
     pub script_path: Option<PathBuf>,
 }
@@ -147,6 +152,9 @@ impl JobArgs {
         if !body.cwd.is_empty() {
             return PathBuf::from(&body.cwd);
         }
+        if let Some(parent) = &self.request.parent {
+            return Path::new(&parent.root).join(&parent.directory);
+        }
         let here = std::env::current_dir().unwrap_or_default();
         match self.upload_dir().map(std::fs::canonicalize) {
             Some(Ok(upload)) if !here.starts_with(&upload) => upload,
@@ -160,9 +168,42 @@ impl JobArgs {
     }
 
     /// The spec for a cluster, which can't simulate a node for the job.
-    pub fn cluster_spec(&self, retries: u32) -> Result<v1::JobSpec, Failure> {
+    pub fn cluster_spec(&mut self, retries: u32, global: &Global) -> Result<v1::JobSpec, Failure> {
         self.reject_simulated_gpus()?;
+        if self.slurm.is_some() {
+            let spec = self.spec(retries, None)?;
+            return child::refuse_slurm_child(&spec, global).map(|()| spec);
+        }
+        self.request.parent = self.find_parent(global)?;
+        if self.request.parent.is_some() {
+            self.request.upload = None;
+        }
         self.spec(retries, None)
+    }
+
+    /// The job in whose own directory this one would start, if it had no inputs.
+    fn find_parent(&self, global: &Global) -> Result<Option<ParentJob>, Failure> {
+        if crate::connect::enclosing_job(global).is_none() {
+            return Ok(None);
+        }
+        let rule = match self.upload_dir() {
+            None => self.start_without_files(None)?,
+            // The project's file came with the parent's upload. Another one would hold the parent's results too.
+            Some(dir) if self.is_default_upload(dir) && child::parent_at(dir, global).is_some() => Some(Start::Here),
+            Some(_) => return Ok(None),
+        };
+        let (start, _) = directory::resolve(&self.request.chdir, &self.request.command, rule)?;
+        Ok(child::parent_at(&start, global))
+    }
+
+    /// A job that may go to a partner cluster depends on its upload.
+    fn is_default_upload(&self, dir: &str) -> bool {
+        self.context.default_upload.as_deref() == Some(dir) && !self.request.is_federated()
+    }
+
+    /// Whether the job's code is a copy, for which the active Python environment is not meant, or which lacks it.
+    pub(super) fn leaves_environment_behind(&self) -> bool {
+        self.upload_dir().is_some() || self.request.parent.is_some() && child::lacks_active_environment()
     }
 
     /// Only `ares dev` takes `--gpus sim:NAME`.
@@ -175,7 +216,7 @@ impl JobArgs {
     }
 
     /// Adjusts times relative to now to the cluster's clock, in case this machine's is wrong, and asks it for the ids of
-    /// parents.
+    /// parents. Pins are left pending.
     pub async fn resolve_with_cluster(&self, client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
         spec.explicit_options = explicit_options(&|field| self.given.0.iter().any(|given| given == field));
         spec.begin_unix_ms += ahead_ms(client, self.request.begin.text()).await?;
@@ -184,6 +225,8 @@ impl JobArgs {
             spec.after = parents;
         }
         inputs::resolve_ids(client, &self.request.input, spec).await?;
+        require_level_of(client, spec).await?;
+        add_parent_input(client, spec).await?;
         self.send_upload(client, spec).await
     }
 
@@ -273,10 +316,15 @@ impl JobArgs {
         request.deadline.parse(|text| unix_ms("--deadline", text))?;
         request.after =
             dependencies::parse(&texts(&request.after))?.into_iter().map(|it| Input::Value(it.into())).collect();
-        request.input.iter_mut().try_for_each(|input| input.parse(inputs::parse))?;
+        let is_array = request.array.is_some() || request.items.is_some();
+        request.input.iter_mut().try_for_each(|input| input.parse(|text| inputs::parse(text, is_array)))?;
         files::resolve_array(&mut request)?;
         federation::resolve(&mut request)?;
         mail::resolve(&mut request);
+        if request.parent.is_some() {
+            request.chdir.clear();
+            request.cwd_inode = 0;
+        }
         if request.name.is_empty()
             && request.script.is_empty()
             && let Some(name) = default_name::from_command(&request.command)
@@ -287,11 +335,19 @@ impl JobArgs {
         Ok(request)
     }
 
-    /// A script and a shell start in the current directory, unless a setting says otherwise.
     fn start(&self, start: Option<Start>) -> Result<Option<Start>, Failure> {
+        // A child's paths are written as its parent sees them, and its agent translates them.
+        if self.request.parent.is_some() {
+            return Ok(Some(Start::Here));
+        }
         if self.upload_dir().is_some() || !self.request.input.is_empty() {
             return Ok(Some(Start::Fresh));
         }
+        self.start_without_files(start)
+    }
+
+    /// A script and a shell start in the current directory, unless a setting says otherwise.
+    fn start_without_files(&self, start: Option<Start>) -> Result<Option<Start>, Failure> {
         if self.slurm.is_some() {
             return Ok(Some(Start::Here));
         }
@@ -301,10 +357,12 @@ impl JobArgs {
     }
 
     fn environment(&self, cwd: &str) -> Result<Vec<Input<(String, String)>>, Failure> {
-        let origin = match self.upload_dir() {
-            _ if self.has_image() => environment::Origin::Image,
-            Some(_) => environment::Origin::Upload,
-            None => environment::Origin::Node,
+        let origin = if self.has_image() {
+            environment::Origin::Image
+        } else if self.leaves_environment_behind() {
+            environment::Origin::Upload
+        } else {
+            environment::Origin::Node
         };
         let mut env = environment::exported(self.request.export.as_deref(), self.project_export(), origin)?;
         env.extend(self.file_env.clone());

@@ -60,7 +60,7 @@ fn add_variables(job: &JobArgs, spec: &mut v1::JobSpec, scripts: &Scripts) -> Re
         return Ok(());
     }
     if !job.has_image() {
-        if body.upload.is_some() {
+        if job.leaves_environment_behind() {
             environment::check_uses_active_environment(body, scripts)?;
         } else {
             environment::keep_own_python(body, scripts);

@@ -55,9 +55,7 @@ pub fn current() -> Result<PathBuf, Failure> {
     let real = std::env::current_dir()
         .map_err(|error| Failure::new(FAILURE, format!("cannot determine the current directory: {error}")))?;
     let shell = std::env::var_os("PWD").map(PathBuf::from).filter(|path| path.is_absolute());
-    let here = shell.filter(|path| path.canonicalize().is_ok_and(|path| path == real)).unwrap_or(real);
-    // A job that is submitted from another job has its own mounts.
-    Ok(job_runtime::work_mount::on_node(here))
+    Ok(shell.filter(|path| path.canonicalize().is_ok_and(|path| path == real)).unwrap_or(real))
 }
 
 /// Whether the command names a file or directory that exists here: `python3 train.py`, `./job.sh`, `--config=a.yaml`,
@@ -130,6 +128,9 @@ fn is_below(path: &Path, here: &Path) -> bool {
 
 /// Where the job starts.
 pub fn describe(body: &v1::Body) -> String {
+    if let Some(parent) = &body.parent {
+        return format!("It starts in a copy of job {}'s directory.", parent.job_id);
+    }
     match body.cwd.as_str() {
         _ if body.upload.is_some() => "It starts in the uploaded copy.".to_owned(),
         _ if !body.inputs.is_empty() => "It starts in a new directory with its inputs.".to_owned(),

@@ -196,7 +196,8 @@ pub(super) fn check_uses_active_environment(body: &proto::v1::Body, scripts: &Sc
     else {
         return Ok(());
     };
-    let problem = format!("an upload does not get your active environment, so the job would run another {program}");
+    let copy = if body.parent.is_some() { "a copy of this directory" } else { "an upload" };
+    let problem = format!("{copy} does not get your active environment, so the job would run another {program}");
     Err(Failure::usage(problem).advise(format!(
         "start the command with uv run, add --export {root} if the nodes see the environment, or deactivate it to use \
          the nodes' own"

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use api_model::request::{Input, JobInput, job_inputs};
-use api_model::tasks;
 use proto::{Client, v1};
 
 use crate::connect::calls::{known, read_mode};
@@ -13,60 +12,77 @@ use crate::selectors::{JobSelector, Tasks, read_sweep};
 /// Each is a dependency, of which a job may have this many.
 const MAX_AWAITED_TASKS: usize = 64;
 
-fn split(text: &str) -> Result<(JobSelector, &str), Failure> {
-    let parts = text.split_once(':').filter(|(_, path)| !path.is_empty());
-    let (word, job, path) = parts.and_then(|(word, path)| Some((word, word.parse().ok()?, path))).ok_or_else(|| {
+/// The job that the text names, and the input with that job's ID as far as the text tells it.
+fn split(text: &str) -> Result<(JobSelector, JobInput), Failure> {
+    let malformed = || {
         Failure::usage(format!("--input {text:?} is not JOB:PATH"))
             .advise("for example, 17:model.pt, 17_5:out or last:. for all results; redirect stdin with <FILE")
-    })?;
+    };
+    let (word, path) = text.split_once(':').ok_or_else(malformed)?;
+    let (path, read_only) = without_suffix(path, job_inputs::READ_ONLY);
+    let (word, now) = without_suffix(word, job_inputs::NOW);
+    let (word, same_index) = without_suffix(word, &format!("_{}", job_inputs::INDEX));
+    let job: JobSelector = word.parse().map_err(|_| malformed())?;
+    if path.is_empty() || same_index && job.indexes().is_some() {
+        return Err(malformed());
+    }
     // In brackets even one task is a list of tasks, which is how `ares resubmit` passes an input on.
     let one_of_list = match &job {
         JobSelector::Job(task) if word.ends_with(']') => task.array().zip(job.indexes()),
         _ => None,
     };
-    Ok((one_of_list.map_or(job, |(array, ranges)| JobSelector::Tasks(Tasks { array, ranges })), path))
+    let input = JobInput { job: job.ids().first, path: path.to_owned(), now, read_only, same_index };
+    Ok((one_of_list.map_or(job, |(array, ranges)| JobSelector::Tasks(Tasks { array, ranges })), input))
 }
 
-/// Stands for the input until [`resolve_ids`] has asked the cluster.
-pub fn parse(text: &str) -> Result<JobInput, Failure> {
-    split(text).map(|(job, path)| JobInput { job: job.ids().first, path: path.to_owned() })
+/// Also returns whether the text had the suffix.
+fn without_suffix<'a>(text: &'a str, suffix: &str) -> (&'a str, bool) {
+    text.strip_suffix(suffix).map_or((text, false), |rest| (rest, true))
+}
+
+fn refusal(text: &str, what: &str) -> Failure {
+    Failure::usage(format!("--input {text:?}: {what}"))
+}
+
+/// Stands for the input until [`resolve_ids`] has asked the cluster. `is_array` describes the job that reads it.
+pub fn parse(text: &str, is_array: bool) -> Result<JobInput, Failure> {
+    let (_, input) = split(text)?;
+    job_inputs::check(&input, is_array).map_err(|what| refusal(text, what))?;
+    Ok(input)
 }
 
 /// Names each input by a job's ID, and replaces an array by its tasks.
 pub async fn resolve_ids(client: &Client, given: &[Input<JobInput>], spec: &mut v1::JobSpec) -> Result<(), Failure> {
-    let Some(body) = spec.body.as_mut().filter(|_| !given.is_empty()) else { return Ok(()) };
+    if given.is_empty() {
+        return Ok(());
+    }
     let mut resolved = Vec::new();
     for given in given {
-        let (word, path) = split(given.text())?;
-        let (job_id, indexes) = word.resolve_to_read(client).await?;
+        let (word, input) = split(given.text())?;
+        let (job_id, named) = word.resolve_to_read(client).await?;
         let request = v1::GetJobRequest { job_id, read: read_mode(false) };
         let source = client.get_job(request).await.map_err(|error| known(error, job_id))?;
-        let inputs = match source.array {
-            Some(_) => of_tasks(client, &source, indexes.as_deref().unwrap_or(tasks::ranges(&source)), path).await?,
-            None => vec![v1::JobInput { job_id, path: path.to_owned(), task: None }],
-        };
-        resolved.extend(inputs);
+        let indexes = job_inputs::selected_indexes(&input, &source, named, spec);
+        match indexes.map_err(|what| refusal(given.text(), &what))? {
+            Some(indexes) => resolved.extend(of_tasks(client, source, &indexes, &input).await?),
+            None => resolved.push(JobInput { job: job_id, ..input }.into()),
+        }
     }
-    body.inputs = resolved;
+    spec.body.get_or_insert_default().inputs = resolved;
     Ok(())
 }
 
 async fn of_tasks(
     client: &Client,
-    array: &v1::Job,
+    array: v1::Job,
     indexes: &[v1::IndexRange],
-    path: &str,
+    input: &JobInput,
 ) -> Result<Vec<v1::JobInput>, Failure> {
-    let (id, count) = (array.id, tasks::selected(array, indexes).count());
-    if count > job_inputs::MAX_TASKS {
-        let what = format!("--input names {count} tasks of array {id}, the limit is {}", job_inputs::MAX_TASKS);
-        return Err(Failure::usage(what)
-            .advise(format!("split them among several jobs, or download them with ares fetch {id}")));
-    }
-    let inputs = job_inputs::of_tasks(&read_sweep(client, array.clone()).await?, indexes, path);
+    let id = array.id;
+    let inputs = job_inputs::of_tasks(&read_sweep(client, array).await?, indexes, input);
     if inputs.iter().map(job_inputs::awaited_job).collect::<BTreeSet<_>>().len() > MAX_AWAITED_TASKS {
         return Err(Failure::usage(format!("--input can wait for at most {MAX_AWAITED_TASKS} single tasks"))
-            .advise(format!("name the whole array, as {id}:{path}, or submit once the tasks have succeeded")));
+            .advise(format!("read all tasks of array {id}, or submit once these have succeeded")));
     }
     Ok(inputs)
 }
@@ -103,5 +119,17 @@ mod tests {
     fn a_single_task_index_in_brackets_is_parsed_as_a_task_list() {
         let is_list = |text| matches!(split(text), Ok((JobSelector::Tasks(_), _)));
         assert_eq!(["17_3:a", "17_[3]:a", "17_3-4:a:b"].map(is_list), [false, true, true]);
+    }
+
+    #[test]
+    fn an_input_is_printed_as_it_was_typed() {
+        for text in ["17:a:b", "17:ro", "17@now:out/step-5", "17:model:ro", "17@now:model:ro", "17:data/%a.tar:ro"] {
+            assert_eq!(job_inputs::format(&[parse(text, true).unwrap().into()]), [text]);
+        }
+        assert!(parse("20_%a:out", true).is_ok_and(|input| input.job == 20 && input.same_index));
+        for wrong in ["17::ro", "17:.:ro", "@now:out", "17@now:%a", "20_%a@now:out", "20_3_%a:out"] {
+            assert!(parse(wrong, true).is_err(), "{wrong}");
+        }
+        assert!(parse("20_%a:out", false).is_err());
     }
 }

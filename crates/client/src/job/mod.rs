@@ -4,6 +4,7 @@
 mod args;
 pub mod changes;
 pub mod checks;
+pub mod child;
 mod container;
 pub mod default_name;
 pub mod dependencies;
@@ -18,6 +19,7 @@ pub(crate) mod inputs;
 pub mod mail;
 mod needed_variables;
 pub(crate) mod notices;
+pub mod pins;
 mod python_path;
 pub mod request_id;
 pub mod scripts;

@@ -23,6 +23,7 @@ impl Accepted<'_> {
         sentences.extend((is_verbose && body.upload.is_none()).then(|| directory::describe(body)));
         if starts_later
             && body.upload.is_none()
+            && body.parent.is_none()
             && scripts::attached_script(body).is_none()
             && let Some(script) = scripts::local_script(body, &self.job.local_directory(body))
         {

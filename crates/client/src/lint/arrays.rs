@@ -88,7 +88,8 @@ pub(super) fn equal_tasks_note(job: &Submission) -> Option<String> {
 }
 
 fn may_have_equal_tasks(job: &Submission) -> bool {
-    job.spec.array.is_some() && !job.is_sweep() && !reads_task_variables(job)
+    let has_own_inputs = job.body.inputs.iter().any(|input| input.by_index);
+    job.spec.array.is_some() && !job.is_sweep() && !has_own_inputs && !reads_task_variables(job)
 }
 
 fn reads_task_variables(job: &Submission) -> bool {

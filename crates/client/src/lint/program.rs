@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use api_model::request::job_inputs;
 use job_runtime::script::is_shell_builtin;
 use proto::v1;
 
@@ -140,7 +141,7 @@ fn check_file_is_there(job: &Submission, file: &str) -> Result<(), Failure> {
         return Ok(());
     }
     if dir.join(file).exists() {
-        if !body.inputs.is_empty() && body.upload.is_none() {
+        if !body.inputs.is_empty() && body.upload.is_none() && body.parent.is_none() {
             let problem = format!("with --input the job starts in its own directory, which has no {file}");
             return refuse(problem, "add --upload to bring it along");
         }
@@ -148,7 +149,7 @@ fn check_file_is_there(job: &Submission, file: &str) -> Result<(), Failure> {
     }
     // An earlier job, or its user, may still create the file of a job that waits.
     let waits = job.spec.hold || job.spec.begin_unix_ms != 0 || !job.spec.after.is_empty();
-    if waits && body.cwd_inode != 0 {
+    if waits && (body.cwd_inode != 0 || body.parent.is_some()) {
         return Ok(());
     }
     refuse(
@@ -160,7 +161,7 @@ fn check_file_is_there(job: &Submission, file: &str) -> Result<(), Failure> {
 /// Whether an input of this path may contain the file. That of an array's task lies below the task's index.
 fn may_bring(input: &str, file: &str) -> bool {
     let input = input.trim_start_matches("./").trim_end_matches('/');
-    input == "." || file.contains(input)
+    input == "." || input.split(job_inputs::INDEX).all(|part| file.contains(part))
 }
 
 /// The hint about a program in a nonstandard local directory, which nodes may lack.

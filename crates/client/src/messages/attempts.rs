@@ -57,21 +57,24 @@ pub fn starts_again(job: &v1::Job, over: &v1::Attempt) -> Option<String> {
     let from = match &job.checkpoint {
         Some(checkpoint) => format!("starts again, with {} in ARES_RESTORE_FROM", checkpoint.path),
         None if persists(job) => "starts again with its persistent directory".to_owned(),
-        None if has_own_directory(job) => "starts again in a new directory, without this attempt's files".to_owned(),
+        None if starts_empty(job) => "starts again in a new directory, without this attempt's files".to_owned(),
         // The program may resume from what it saved in its directory.
         None => "starts again".to_owned(),
     };
     Some(format!("Attempt {} ended{why}; the job {from}.", over.attempt))
 }
 
+/// A job that persists by default may have had nothing to save.
 fn persists(job: &v1::Job) -> bool {
-    job.spec.as_ref().and_then(|spec| spec.body.as_ref()).is_some_and(|body| !body.persist.is_empty())
+    let is_requested = job.spec.iter().flat_map(|spec| &spec.body).any(|body| !body.persist.is_empty());
+    is_requested || !job.checkpoint_snapshots.is_empty()
 }
 
 /// Whether each attempt is known to start in a new directory on its node.
-fn has_own_directory(job: &v1::Job) -> bool {
-    let body = job.spec.as_ref().and_then(|spec| spec.body.as_ref());
-    job.details_for.is_empty() && body.is_some_and(|body| body.cwd.is_empty())
+fn starts_empty(job: &v1::Job) -> bool {
+    let Some(spec) = &job.spec else { return false };
+    let has_own_directory = spec.body.as_ref().is_some_and(|body| body.cwd.is_empty());
+    job.details_for.is_empty() && has_own_directory && api_model::request::site_defaults::is_persist_off(spec)
 }
 
 /// Why a command within the attempt with this token was ended; `None` if the attempt goes on.
@@ -142,7 +145,8 @@ mod tests {
             starts_again(&job, &made_room).as_deref(),
             Some("Attempt 1 ended when job 2084 preempted it; the job starts again.")
         );
-        job.spec = Some(v1::JobSpec { body: Some(v1::Body::default()), ..Default::default() });
+        let explicit_options = vec!["persist".to_owned()];
+        job.spec = Some(v1::JobSpec { body: Some(v1::Body::default()), explicit_options, ..Default::default() });
         assert!(starts_again(&job, &made_room).is_some_and(|text| text.contains("without this attempt's files")));
         job.checkpoint = Some(v1::Checkpoint { path: "/s/ck".into(), ..Default::default() });
         assert_eq!(

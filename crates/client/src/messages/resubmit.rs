@@ -23,13 +23,13 @@ pub fn is_possible(job: &v1::Job) -> bool {
 }
 
 /// Leaves out the files, the environment, times and dependencies. A job that ran out of memory gets more. `None` for a job that read
-/// input piped to `ares run`, or was typed to, and for a Slurm job, which flags cannot describe.
+/// input piped to `ares run`, or was typed to, and for a Slurm job or a child, which flags cannot describe.
 /// `site_lease_ms`: the lease of jobs that name none.
 pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
     let mut spec = job.spec.clone()?;
-    let v1::Body { argv, attached, .. } = spec.body.clone().filter(|body| !body.input && !body.terminal)?;
+    let v1::Body { argv, attached, parent, .. } = spec.body.clone().filter(|body| !body.input && !body.terminal)?;
     let v1::Attached { script, items, json_items, known_as, once, slurm, .. } = attached.unwrap_or_default();
-    if once || slurm {
+    if once || slurm || parent.is_some() {
         return None;
     }
     let program = api_model::job_name::of_program(argv.first()?);
@@ -147,6 +147,7 @@ mod tests {
             "submit --retry-max 1h --retry-on 3,4 -l a=b -l c='d e' --lease-ttl 20s -- x -- y",
             "submit -D /w --image debian:12 --mount /data --mount /a:/b:ro --workdir /opt -- x",
             "submit -N 2 --rank-variables off -- x",
+            "submit --persist= --array 0-3 --input 17@now:out --input 18:data/%a.tar:ro -- x",
             "submit --cluster a,b --region eu --max-price 2.5 --data x:1GiB,y:5 --return-after 1m -- x",
             "submit --anywhere --stdout /o --stderr /e --open-mode append --mail-type ALL --mail-user a,b -- x",
         ] {

@@ -45,6 +45,11 @@ impl Common {
         !self.user.is_empty()
     }
 
+    /// Whether `--node` is given without a name, which the cluster would take for any node.
+    pub(super) fn has_empty_node_list(&self) -> Result<bool, Failure> {
+        Ok(!self.node.is_empty() && node_names("--node", &self.node)?.is_empty())
+    }
+
     /// The same as a cluster takes it.
     pub fn filter(&self) -> Result<v1::JobFilter, Failure> {
         let Self { user, state, name, tenant, node, label: labels } = self.clone();
@@ -94,6 +99,11 @@ pub struct JobQuery {
 }
 
 impl Selection {
+    /// The caller's jobs, unless `by` names users.
+    pub(super) fn own_by_default(words: Vec<JobSelector>, by: Common) -> Self {
+        Self { words, me: !by.names_users(), by }
+    }
+
     pub async fn read(&self, client: &Client) -> Result<JobQuery, Failure> {
         let me = if self.me { shown_user(client).await? } else { String::new() };
         let mut words = Vec::new();
@@ -113,6 +123,20 @@ impl Selection {
 }
 
 impl JobQuery {
+    /// Limits it to jobs that have ended.
+    pub fn only_ended(&mut self) -> Result<(), Failure> {
+        let ended = ended();
+        let states = &mut self.filter.states;
+        if let Some(state) = states.iter().find(|state| !ended.contains(state)) {
+            return Err(Failure::usage(format!("a job that is {state} has not ended"))
+                .advise("ares queue lists pending and running jobs"));
+        }
+        if states.is_empty() {
+            *states = ended;
+        }
+        Ok(())
+    }
+
     /// Whether jobs are wanted that have ended.
     pub fn with_ended(&self) -> bool {
         let ended = ended();
@@ -165,6 +189,14 @@ mod tests {
         let Selection { words, me, by } =
             Line::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}")).of;
         Selection { words: Vec::new(), me, by }.chosen(words, "me".to_owned()).expect("valid names")
+    }
+
+    #[test]
+    fn only_jobs_that_have_ended_are_listed() {
+        let mut chosen = JobQuery::default();
+        assert!(chosen.only_ended().is_ok() && chosen.filter.states == ended());
+        chosen.filter.states = vec!["RUNNING".to_owned()];
+        assert!(chosen.only_ended().is_err_and(|failure| failure.advice.starts_with("ares queue")));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Selectors where a job's output or files are read. There a name stands for a whole sweep, with its reruns.
 
+use api_model::request::child;
 use api_model::sweep::{self, JobReader, Sweep};
 use proto::{Client, reason, v1};
 use vocabulary::JobState;
@@ -33,6 +34,11 @@ impl JobReader for Reader<'_> {
 
 pub async fn read_sweep(client: &Client, array: v1::Job) -> Result<Sweep, Failure> {
     Sweep::read(&Reader(client), array).await
+}
+
+/// See [`child::add_parent_input`].
+pub async fn add_parent_input(client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
+    child::add_parent_input(&Reader(client), spec).await
 }
 
 /// See [`sweep::reruns`].

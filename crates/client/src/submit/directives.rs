@@ -32,6 +32,12 @@ impl Directive {
         self.words.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()))
     }
 
+    /// `persist = false` contradicts nothing, and without it the job would get the default.
+    fn supersedes_directive(&self, other: &Directive) -> bool {
+        let is_persist_off = other.option == "persist" && other.words.iter().all(|word| word.ends_with('='));
+        !is_persist_off && self.supersedes(&other.option)
+    }
+
     /// Whether it makes an option of lower precedence pointless, although the parser accepts both together.
     fn supersedes(&self, other: &str) -> bool {
         match (self.option.as_str(), other) {
@@ -130,7 +136,7 @@ pub fn advice_for_removed(name: &str) -> Option<&'static str> {
 pub fn goes_before(line: &Line, explicit: &[ParsedOption], wish: &Directive) -> bool {
     let option = line.command.get_arguments().find(|option| option.get_long() == Some(wish.option.as_str()));
     let is_over = |one: &ParsedOption| option.is_some_and(|option| overrides(&line.command, one.option, option));
-    let supersedes = |one: &ParsedOption| Directive::from(one).supersedes(&wish.option);
+    let supersedes = |one: &ParsedOption| Directive::from(one).supersedes_directive(wish);
     !ADDED.contains(&wish.option.as_str()) && explicit.iter().any(|one| is_over(one) || supersedes(one))
 }
 
@@ -165,7 +171,7 @@ pub fn merged(files: Vec<Vec<Directive>>) -> Vec<Directive> {
             let is_again = |other: &Directive| other.option == wish.option && !is_repeated;
             let goes_before = |other: &Directive| match (option(&other.option), option(&wish.option)) {
                 (Some(stronger), Some(option)) => {
-                    overrides(&definitions, stronger, option) || other.supersedes(&wish.option)
+                    overrides(&definitions, stronger, option) || other.supersedes_directive(&wish)
                 }
                 _ => false,
             };

@@ -71,7 +71,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         ..Default::default()
     };
     runtime()?.block_on(async {
-        let spec = described(&client, &line, &holder).await?;
+        let spec = described(&client, &line, &holder, global).await?;
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
         let failed = |fault: SlurmError| fault.with_context("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);

@@ -78,7 +78,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?.staying();
     runtime()?.block_on(async {
         let failed = |fault: SlurmError| fault.with_context("Batch job submission failed");
-        let mut spec = described(&client, &line, &program).await.map_err(failed)?;
+        let mut spec = described(&client, &line, &program, global).await.map_err(failed)?;
         apply_requeue_exit(&mut spec, &SiteSettings::load()?);
         let is_waited_for = line.has("wait");
         let request = v1::SubmitJobRequest::new(spec.clone(), user());

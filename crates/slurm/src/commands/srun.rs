@@ -471,7 +471,7 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
     let failed = |fault: SlurmError| fault.with_context("Unable to allocate resources");
     let holder = translation::Program { script: HOLDS.to_owned(), ..program(line) };
-    let spec = request::described(&client, &without_options(line), &holder).await.map_err(failed)?;
+    let spec = request::described(&client, &without_options(line), &holder, global).await.map_err(failed)?;
     let mut signals = Signals::unless_nohup()?;
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
     let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(request::refused(error)))?;

@@ -1,7 +1,9 @@
 //! The job that sbatch, salloc or srun submits, and the cluster's refusal of it.
 
 use client::connect::user;
+use client::global::Global;
 use client::job::JobArgs;
+use client::job::child::refuse_slurm_child;
 use client::job::submission::{add_umask_and_trace, explain_refusal_with};
 use proto::{Client, reason, v1};
 use vocabulary::Cause;
@@ -14,11 +16,18 @@ use crate::options::submit_options::SHARED;
 use crate::options::values::node_counts;
 
 /// Describes the job to the cluster.
-pub async fn described(client: &Client, line: &Line, program: &Program) -> Result<v1::JobSpec, SlurmError> {
+pub async fn described(
+    client: &Client,
+    line: &Line,
+    program: &Program,
+    global: &Global,
+) -> Result<v1::JobSpec, SlurmError> {
     let line = with_node_count(client, line, program).await?;
     let job = smallest_job(client, &line, program).await?;
     job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
-    spec_of(client, &job).await
+    let spec = spec_of(client, &job).await?;
+    refuse_slurm_child(&spec, global)?;
+    Ok(spec)
 }
 
 /// Replaces a range of nodes with the largest number that could start now, if there is one. Warns of ignored options.

@@ -381,6 +381,11 @@ async fn steer(
         let failure = Failure::new(crate::exit::CONFLICT, format!("job {job} has no reachable copy of its checkpoint"));
         return Err(failure.advise(format!("see ares why {job}, and release it by its ID")));
     }
+    if is_bulk && before.has_unsaved_files {
+        let failure =
+            Failure::new(crate::exit::CONFLICT, format!("job {job} would lose the files that were not saved"));
+        return Err(failure.advise(format!("see ares why {job}, and release it by its ID")));
+    }
     let steer = motive.request(job_id);
     let v1::SteerJobRequest { request_id, user, reason, .. } = steer.clone();
     let done = match verb {
@@ -397,6 +402,8 @@ async fn steer(
                 Some(format!("still waits for its checkpoint; see ares why {job}"))
             } else if lacks_checkpoint(&before) && after.id == job_id && after.checkpoint_snapshots.is_empty() {
                 Some("starts over without its checkpoint".to_owned())
+            } else if before.has_unsaved_files && after.id == job_id && !after.has_unsaved_files {
+                Some("may start, without the files that were not saved".to_owned())
             } else {
                 still_waits(job, &before, &after)
             };

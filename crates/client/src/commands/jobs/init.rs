@@ -43,7 +43,6 @@ pub fn run(args: Args, format: Format) -> Outcome {
 }
 
 fn template(upload: bool) -> String {
-    let persist = if upload { "persist = true" } else { "# persist = true" };
     format!(
         r#"# Defaults for jobs submitted from this directory or below. Scripts and the command line override them.
 
@@ -52,9 +51,6 @@ start = "here"
 
 # Send a copy of the project with each job. Needed if the nodes cannot see this directory.
 upload = {upload}
-
-# With an upload: let a restarted job find the files that it wrote, on any node. A name, such as "out", limits it to that.
-{persist}
 
 # Variables to copy from your environment. Keep secrets there, not in this file.
 export = ["HF_*", "WANDB_*", "NCCL_*", "FI_*", "UCX_*"]

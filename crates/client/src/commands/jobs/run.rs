@@ -19,7 +19,7 @@ use crate::global::Global;
 use crate::input::stdin::{is_piped, is_waiting};
 use crate::job::directory;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
-use crate::job::{JobArgs, checks};
+use crate::job::{JobArgs, checks, pins};
 use crate::lint;
 use crate::messages::accepted::{infeasible_warning, print_warning};
 use crate::messages::attempts::could_not_start;
@@ -41,7 +41,7 @@ pub struct View {
 
 pub fn run(mut args: RunArgs, global: Global) -> Outcome {
     args.job.has_terminal = args.pty;
-    let mut spec = args.job.cluster_spec(0)?;
+    let mut spec = args.job.cluster_spec(0, &global)?;
     if args.pty {
         terminal::demand()?;
         let body = spec.body.get_or_insert_default();
@@ -115,7 +115,12 @@ pub async fn submit_and_stream(
     let (has_input, directory_note) = (body.input, directory::describe(&body));
     let quiet = view.quiet;
     let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();
-    let request = v1::SubmitJobRequest::new(spec.clone(), user());
+    let mut request = v1::SubmitJobRequest::new(spec.clone(), user());
+    tokio::select! {
+        biased;
+        captured = pins::capture(client, request.job.get_or_insert_default(), &request.request_id) => captured?,
+        code = signals.next() => return Err(Failure::new(code, "interrupted before the job was submitted")),
+    }
     let reply = signals.outlast(client.submit_job(request)).await?.map_err(explain_refusal)?;
     let job_id = reply.job_id;
     if !quiet {
@@ -127,6 +132,9 @@ pub async fn submit_and_stream(
             ""
         };
         eprintln!("Job {job_id} submitted{limit}. {directory_note}{keys}");
+        if body.parent.is_some() {
+            eprintln!("Its results will not appear here: get them with ares fetch {job_id}.");
+        }
     }
     print_warning("WARNING", &reply.warning);
     infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));

@@ -225,6 +225,7 @@ fn print_state(job: &v1::Job, name: &str) {
 
 /// Prints the job's request.
 fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
+    let is_persist_off = api_model::request::site_defaults::is_persist_off(&spec);
     let v1::JobSpec {
         name: _,
         priority,
@@ -258,13 +259,17 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     line("Command", &quoted(&body.argv));
     print_attached(job, body.attached);
     line("Directory", &body.cwd);
+    if let Some(parent) = &body.parent {
+        line("Directory", &format!("a copy of that of job {}", parent.job_id));
+        line("  starts in", &parent.directory);
+    }
     if let Some(upload) = &body.upload {
         line("Upload", &upload.digest);
         line("  commit", &upload.git_commit);
         line("  starts in", &upload.directory);
     }
     line("Inputs", &job_inputs::format(&body.inputs).join(" "));
-    line("Persist", &body.persist);
+    line("Persist", if is_persist_off { "off" } else { &body.persist });
     line("Probe", &body.ready);
     line("Image", &image);
     line("  digest", &job.image_digest);
@@ -413,6 +418,9 @@ fn print_attempts(job: &v1::Job) {
     for version in &job.checkpoint_snapshots {
         let details = view::describe_checkpoint(version, jiff::Timestamp::now().as_millisecond());
         line("Saved", &format!("{}: {details}", version.path));
+    }
+    if let Some(date) = view::files_date(job) {
+        line("Files", &format!("kept until {}{}", moment(date), view::reader_remark(job)));
     }
     for removal in &job.removals {
         let moment = crate::output::humanize::moment(removal.unix_ms);

@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use api_model::request::defaults::RETRIES;
+use api_model::request::pins::{drop_pending, has_pending};
 use api_model::view;
 use proto::{Client, v1};
 use vocabulary::JobState;
@@ -16,7 +17,7 @@ use crate::global::Global;
 use crate::job::checks;
 use crate::job::notices::Accepted;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
-use crate::job::{JobArgs, request_id, sweep};
+use crate::job::{JobArgs, pins, request_id, sweep};
 use crate::messages::accepted::{infeasible_warning, is_blocked, print_warning, status};
 use crate::messages::outcome;
 use crate::messages::why::lines;
@@ -28,7 +29,7 @@ pub fn run(mut args: SubmitArgs, global: Global) -> Outcome {
     args.job.is_dry_run = args.dry_run;
     let user = user();
     let named = args.request_id.as_deref().map(request_id::parse).transpose()?;
-    let mut spec = args.job.cluster_spec(RETRIES)?;
+    let mut spec = args.job.cluster_spec(RETRIES, &global)?;
     checks::complete(&args.job, &mut spec)?;
     let client = client(&global)?;
     runtime()?.block_on(async {
@@ -36,8 +37,15 @@ pub fn run(mut args: SubmitArgs, global: Global) -> Outcome {
         let mut submission = Submission { client: &client, job: &args.job, request_id, is_named: false, user, spec };
         submission.adjust(named.filter(|_| !args.dry_run)).await?;
         if args.dry_run {
+            drop_pending(&mut submission.spec);
             let why = client.preview_job(submission.request()).await.map_err(explain_refusal)?;
             return Ok(preview(&why, global.output));
+        }
+        if let Err(failure) = pins::capture(&client, &mut submission.spec, &submission.request_id).await {
+            // In a repeated submission, `last` or a name may now stand for another job than the one that was pinned.
+            let is_repeated = submission.is_named && failure.reason == proto::reason::REQUEST_MISMATCH.name;
+            let first = if is_repeated { submission.repeated().await } else { None };
+            return submission.report(&first.ok_or(failure)?, global.output).await;
         }
         let again = submission.again();
         let mut words = InterruptMessage::install(&format!(
@@ -95,7 +103,7 @@ impl Submission<'_> {
     async fn repeated(&self) -> Option<v1::SubmitJobReply> {
         let first = request_id::submitted_spec(self.client, &self.request_id).await?;
         let then = self.job.as_first_submitted(first, self.spec.clone());
-        if then == self.spec {
+        if then == self.spec || has_pending(&then) {
             return None;
         }
         self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(then)), ..self.request() }).await.ok()

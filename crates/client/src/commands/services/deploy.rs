@@ -7,19 +7,21 @@ use super::wait;
 use crate::connect::follow::Follower;
 use crate::connect::user;
 use crate::exit::{FAILURE, Failure};
-use crate::job::checks;
+use crate::global::Global;
 use crate::job::notices::Accepted;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
+use crate::job::{checks, pins};
 use crate::messages::accepted::print_warning;
 use crate::output::{self, Format};
 use crate::submit::args::DeployArgs;
 use crate::values::with_unit_ms;
 
-pub(super) async fn run(follower: &Follower, args: DeployArgs, format: Format) -> Result<(), Failure> {
-    let (client, DeployArgs { service: name, wait, mut options, job }) = (&follower.client, args);
+pub(super) async fn run(follower: &Follower, args: DeployArgs, global: &Global) -> Result<(), Failure> {
+    let format = global.output;
+    let (client, DeployArgs { service: name, wait, mut options, mut job }) = (&follower.client, args);
     options.idle_after.parse(|text| with_unit_ms("--idle-after", text))?;
     options.keep_warm.parse(|text| with_unit_ms("--keep-warm", text))?;
-    let mut template = job.cluster_spec(0)?;
+    let mut template = job.cluster_spec(0, global)?;
     if template.body.as_ref().is_none_or(|body| body.ready.is_empty()) {
         return Err(Failure::usage("a service needs --ready")
             .advise("name a path that responds once the server can take requests, such as --ready /health"));
@@ -27,9 +29,11 @@ pub(super) async fn run(follower: &Follower, args: DeployArgs, format: Format) -
     checks::complete(&job, &mut template)?;
     job.resolve_with_cluster(client, &mut template).await?;
     add_umask_and_trace(&mut template);
+    let request_id = proto::request_id();
+    pins::capture(client, &mut template, &request_id).await?;
 
     let spec = Some(options.into_spec(name.to_string(), template.clone()));
-    let request = v1::DeployServiceRequest { request_id: proto::request_id(), user: user(), spec, starts_now: wait };
+    let request = v1::DeployServiceRequest { request_id, user: user(), spec, starts_now: wait };
     let reply = client.deploy_service(request).await.map_err(explain_refusal)?;
     let mut service = view::Service::new(&reply.service.unwrap_or_default());
     if let Some(tenant) = &service.allow_tenant

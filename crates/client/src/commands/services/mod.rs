@@ -67,7 +67,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let (client, format) = (&client(&global)?, global.output);
     runtime()?.block_on(async {
         match args.verb {
-            Verb::Deploy(args) => deploy::run(&Follower::new(client, &global), *args, format).await,
+            Verb::Deploy(args) => deploy::run(&Follower::new(client, &global), *args, &global).await,
             Verb::Rollback { service } => roll_back(client, &service, format).await,
             Verb::List => status::list(client, format).await,
             Verb::Show { service } => status::show(client, &service, format).await,

@@ -101,6 +101,9 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
                 .map_err(|failure| at(&project.source, export, failure))?;
         }
         context.project = Some(project::take_defaults(project));
+        if !has("upload") {
+            context.default_upload = project::upload_dir(project);
+        }
         // `dev` runs on this machine, which has the files.
         project.wishes.retain(|wish| !is_dev || !matches!(wish.option.as_str(), "upload" | "persist"));
     }

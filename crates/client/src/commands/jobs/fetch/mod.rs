@@ -51,7 +51,7 @@ pub struct Args {
     /// Fetch from this attempt [default: the latest]
     #[arg(long, value_name = "N")]
     attempt: Option<u32>,
-    /// If the final files of a --persist job are unreachable, read a copy from before its end
+    /// If the final files of a job are unreachable, read a copy from before its end
     #[arg(long, conflicts_with = "attempt")]
     allow_stale: bool,
 }

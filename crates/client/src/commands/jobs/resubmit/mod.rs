@@ -30,7 +30,7 @@ use overrides::Overrides;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. The new job continues from the old one's checkpoint or persistent directory. If it has one and you change what it computes, you must add --resume or --afresh. It keeps only its dependencies on jobs that have not ended or are resubmitted with it.
+The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. The new job continues from the old one's checkpoint or persistent directory; after a success, only with --resume, unless it had --persist. If it has one and you change what it computes, you must add --resume or --afresh. It keeps only its dependencies on jobs that have not ended or are resubmitted with it.
 
 EXAMPLES:
   ares resubmit 16 --time-limit 8h       # resume job 16 with more time
@@ -60,7 +60,7 @@ pub struct Args {
     /// Start from scratch, ignoring the original job's checkpoint
     #[arg(long)]
     afresh: bool,
-    /// Continue from the original job's checkpoint even if you change what it computes; fails if there is none
+    /// Continue from the original job's checkpoint even if it succeeded or you change what it computes; fails if there is none
     #[arg(long, conflicts_with = "afresh")]
     resume: bool,
     /// Submit nothing: show when and where each job would start
@@ -175,7 +175,9 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         }
         if args.dry_run {
             for old in &olds {
-                let request = v1::SubmitJobRequest::new(changes.spec(&client, old.id, true).await?, user());
+                let mut spec = changes.spec(&client, old.id, true).await?;
+                api_model::request::pins::drop_pending(&mut spec);
+                let request = v1::SubmitJobRequest::new(spec, user());
                 super::submit::preview(&client.preview_job(request).await.map_err(explain_refusal)?, global.output);
             }
             return Ok(code);
@@ -360,7 +362,7 @@ async fn submit(
     let Changes { limit_ms, mem_mib_per_rank, afresh, resume, overrides, request_id } = changes;
     let original = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
     let is_changed = !overrides.is_empty() || after.is_empty() && was_skipped_by_tasks(&original);
-    let job = if is_changed { Some(Box::new(changes.spec(client, job_id, false).await?)) } else { None };
+    let mut job = if is_changed { Some(Box::new(changes.spec(client, job_id, false).await?)) } else { None };
     let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(MAX_RANGES).collect();
     if parts.is_empty() {
         parts.push(&[]);
@@ -374,6 +376,9 @@ async fn submit(
                 id.as_bytes().to_vec().into()
             }
         };
+        if let Some(job) = &mut job {
+            crate::job::pins::capture(client, job, &request_id).await?;
+        }
         let request = v1::ResubmitJobRequest {
             request_id,
             job_id,

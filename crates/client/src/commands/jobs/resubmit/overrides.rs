@@ -1,7 +1,7 @@
 //! The options of `submit` on the command line of `resubmit`. The old job is turned back into flags, which the new ones
 //! override as they do a script's, so both commands share one parser.
 
-use api_model::request::{Flags, defaults::RETRIES};
+use api_model::request::{Flags, defaults::RETRIES, pins};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use proto::{Client, v1};
@@ -115,6 +115,19 @@ impl Overrides {
             return Err(Failure::usage("--chdir cannot be combined with the job's old upload")
                 .advise("add --upload for a new one, or --upload= for none"));
         }
+        let parent = old.body.as_mut().and_then(|body| body.parent.take());
+        if parent.is_some() && self.has("chdir") {
+            return Err(Failure::usage(
+                "the job runs in a copy of another job's directory, which --chdir cannot change",
+            )
+            .advise("use ares submit"));
+        }
+        // A child's inputs hold its code, so `--input` only adds to them.
+        let mut inherited = Vec::new();
+        if parent.is_some() {
+            inherited = std::mem::take(&mut old.body.get_or_insert_default().inputs);
+        }
+        let old_pins = self.kept_pins(&old);
         let mut job = self.parse(&old)?;
         job.is_dry_run = is_dry_run;
         job.context.project = Some(ProjectDefaults { env_files: self.project_env_files.clone(), ..Default::default() });
@@ -124,10 +137,23 @@ impl Overrides {
             job::checks::check_resubmission(&job, &spec)?;
         }
         job.resolve_with_cluster(client, &mut spec).await?;
+        pins::apply(&mut spec, old_pins.into_iter().chain(std::iter::repeat(pins::PENDING)));
+        let body = spec.body.get_or_insert_default();
         if old_upload.is_some() {
-            spec.body.get_or_insert_default().upload = old_upload;
+            body.upload = old_upload;
         }
+        body.parent = parent;
+        inherited.append(&mut body.inputs);
+        body.inputs = inherited;
         Ok(spec)
+    }
+
+    /// In an old input, `@now` means the time of the first submission.
+    fn kept_pins(&self, old: &v1::JobSpec) -> Vec<u64> {
+        if self.has("input") {
+            return Vec::new();
+        }
+        old.body.iter().flat_map(|body| &body.inputs).map(|input| input.pin).filter(|pin| *pin != 0).collect()
     }
 
     fn parse(&self, old: &v1::JobSpec) -> Result<JobArgs, Failure> {

@@ -18,7 +18,7 @@ use crate::messages::usage::{Sum, hours};
 use crate::output::humanize::counted;
 use crate::output::progress::Progress;
 use crate::output::{self, RequestedFormat, Row};
-use crate::selectors::{BULK_PAGE_SIZE, JobQuery, Selection, ended};
+use crate::selectors::{BULK_PAGE_SIZE, Selection};
 use crate::values::{since_ms, until_ms};
 
 /// Jobs in a table without `--limit`.
@@ -79,7 +79,7 @@ pub fn run(wanted: &HistoryQuery, global: &Global) -> Outcome {
     runtime()?.block_on(async {
         let mut chosen = wanted.jobs.read(&client).await?;
         (chosen.filter.since_unix_ms, chosen.filter.until_unix_ms) = (since_unix_ms, until_unix_ms);
-        only_ended(&mut chosen)?;
+        chosen.only_ended()?;
         let in_table = global.requested_format == RequestedFormat::Table && wanted.by.is_none();
         let mut left = wanted.limit.unwrap_or(if in_table { DEFAULT_LIMIT } else { u32::MAX }) as usize;
         let mut request = v1::ListJobsRequest {
@@ -122,20 +122,7 @@ async fn describe_files(client: &proto::Client, bytes: u64) -> String {
     let policy = client.get_policy(v1::GetPolicyRequest::default()).await.ok();
     let quota = policy.and_then(|policy| policy.checkpoint_quota_mib);
     let quota = quota.map(|mib| format!("; the quota is {} per user", memory(mib))).unwrap_or_default();
-    format!("Files: {}{quota}. Delete a job's with ares rm JOB.", memory(bytes.div_ceil(1 << 20)))
-}
-
-fn only_ended(chosen: &mut JobQuery) -> Result<(), Failure> {
-    let ended = ended();
-    let states = &mut chosen.filter.states;
-    if let Some(state) = states.iter().find(|state| !ended.contains(state)) {
-        return Err(Failure::usage(format!("a job that is {state} has not ended"))
-            .advise("ares queue lists pending and running jobs"));
-    }
-    if states.is_empty() {
-        *states = ended;
-    }
-    Ok(())
+    format!("Files: {}{quota}. Delete them with ares rm JOB, or with these filters.", memory(bytes.div_ceil(1 << 20)))
 }
 
 /// What was printed so far, and what is still to be printed.
@@ -294,13 +281,5 @@ mod tests {
         let mut listed = ListPrinter::new(RequestedFormat::Table, Some(GroupBy::User));
         listed.add(&[started(10_000, 0), started(70_000, 1_040_000), job(5, "never")]).expect("nothing is printed yet");
         assert_eq!((listed.sums["ann"].jobs, listed.sums["ann"].mean_wait_ms()), (3, Some(20_000)));
-    }
-
-    #[test]
-    fn only_jobs_that_have_ended_are_listed() {
-        let mut chosen = JobQuery::default();
-        assert!(only_ended(&mut chosen).is_ok() && chosen.filter.states == ended());
-        chosen.filter.states = vec!["RUNNING".to_owned()];
-        assert!(only_ended(&mut chosen).is_err_and(|failure| failure.advice.starts_with("ares queue")));
     }
 }
