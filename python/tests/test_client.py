@@ -134,6 +134,20 @@ def test_a_sweep_yields_its_best_task_and_its_files(cluster: Cluster, tmp_path: 
             job.files()
 
 
+def test_files_are_read_as_they_are_now_and_removed_by_filters(cluster: Cluster) -> None:
+    trainer = cluster.submit(["sh", "-c", "echo 1 >model; echo saved; sleep 600"], name="pinned")
+    assert next(trainer.logs(follow=True)) == "saved\n"
+    reader = cluster.submit(["cat", "model"], inputs=[f"{trainer.id}@now:model:ro"], persist=False)
+    assert (reader.wait(SOON)["persist"], list(reader.logs())) == ("", ["1\n"])
+    trainer.cancel()
+    trainer.wait(SOON)
+    with pytest.raises(Refused, match="no filter"):
+        cluster.remove_files()
+    assert cluster.remove_files(name="pinned", until=timedelta(days=1))["removed"] == []
+    removal = cluster.remove_files(name="pinned")
+    assert (removal["removed"], removal["kept"], removal["deleting"]) == ([trainer.id], [], [])
+
+
 def test_a_sweep_is_read_with_the_reruns_of_its_failed_tasks(cluster: Cluster, tmp_path: Path) -> None:
     script = (
         f"[ $ARES_TASK_INDEX = 4 ] || [ -e {tmp_path}/fixed ] || exit 1; echo \"{{'i': $ARES_TASK_INDEX}}\" | tee m"

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from clusters import SOON
 
-from ares import Cluster, Executor, _env_file, _environment, _job_file, _options, _project
+from ares import Cluster, Executor, _env_file, _environment, _job_file, _options, _parent, _project
 
 
 @pytest.fixture
@@ -173,6 +173,33 @@ def test_inputs() -> None:
         assert _options.fields({"inputs": [given]}) == expected
     with pytest.raises(ValueError, match="inputs"):
         _options.fields({"inputs": ["model.pt"]})
+    for text, expected_input in {
+        "17@now:out:ro": {"job": 17, "path": "out", "now": True, "read_only": True},
+        "20_%a:ro": {"job": 20, "path": "ro", "same_index": True},
+    }.items():
+        assert _options.fields({"inputs": [text, expected_input]}) == {"inputs": [expected_input] * 2}
+
+
+def test_a_job_that_would_start_in_this_jobs_directory_is_its_child(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root = tmp_path.resolve() / "run"
+    (root / "src").mkdir(parents=True)
+    (tmp_path / "work").symlink_to(root)
+    monkeypatch.setenv("ARES_ATTEMPT_DIR", str(tmp_path))
+    monkeypatch.setenv("ARES_JOB_ID", "7")
+    monkeypatch.chdir(root / "src")
+
+    def fields(project: _project.Project, **given: object) -> dict[str, object]:
+        return _options.fields(_parent.as_child(project.apply(given), given, project))
+
+    child = {"parent": {"job": 7, "root": str(root), "directory": "src"}}
+    plain, here = _project.Project(), _project.Project(starts_here=True)
+    uploads = _project.Project(defaults={"upload": str(root)})
+    assert fields(plain, directory=tmp_path / "work/src") == fields(here) == fields(uploads) == child
+    assert fields(here, inputs=["7@now:out"])["parent"] == child["parent"]
+    for other in (fields(plain), fields(here, directory="/"), fields(here, upload="."), fields(uploads, anywhere=True)):
+        assert "parent" not in other
 
 
 def test_env_files() -> None:

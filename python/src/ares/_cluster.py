@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from . import _environment, _needed_variables, _options, _project, _settings, _sweeps, _umask
+from . import _environment, _needed_variables, _options, _parent, _project, _settings, _sweeps, _umask
 from ._errors import CannotRunWarning, warn_if_hopeless
-from ._job import Job, once, pages
+from ._job import Job, once, pages, warn_of_remainder
 from ._options import Options
 from ._scripts import Scripts
 from ._service import Service, service_path
-from ._transport import Messages, Request, Transport
+from ._transport import AGENT_ANSWERS_S, Messages, Request, Transport
 from ._upload import Upload, without_upload
 
 if TYPE_CHECKING:
@@ -54,8 +54,9 @@ class Cluster:
         project: bool = True,
     ) -> None:
         self._timeout_s = 60.0 if patience is None else patience
+        self._is_in_job = not servers and _settings.calls_own_cluster()
         # If an outage outlasts the job's lease, its node ends this process.
-        unlimited = patience is None and not servers and _settings.calls_own_cluster()
+        unlimited = patience is None and self._is_in_job
         self._transport = Transport(
             _settings.find(servers, token, ca, user), float("inf") if unlimited else self._timeout_s
         )
@@ -66,7 +67,7 @@ class Cluster:
     ) -> Job:
         """Submits a command, which no shell reads. The same `key` again returns the same job, for a day."""
         project = self._find_project()
-        submission = _submission(command, options, project)
+        submission = _submission(command, options, project, self._is_in_job)
         if "upload" in submission:
             submission = Upload(self._transport, submission, project.env_files).send(submission)
         answer = self.request("POST", "/v1/jobs", _umask.added(submission), key=key)
@@ -75,7 +76,7 @@ class Cluster:
 
     def preview(self, command: Sequence[str | os.PathLike[str]], **options: Unpack[Options]) -> dict[str, Any]:
         """When and where the job would start, as `Job.why` tells it. Nothing is submitted."""
-        submission = _submission(command, options, self._find_project())
+        submission = _submission(command, options, self._find_project(), self._is_in_job)
         if "upload" in submission:
             submission = without_upload(submission)
         why: dict[str, Any] = self.request("POST", "/v1/preview", submission)
@@ -107,10 +108,39 @@ class Cluster:
                       come with them only if `state` names theirs
         mine, whole   only your own; arrays without their tasks
         """
-        query: dict[str, object] = {"ended": ended, "user": user, "tenant": tenant, "name": name, "state": state}
-        query["label"] = [f"{key}={value}" for key, value in (labels or {}).items()]
-        query |= {"since": _options.moment(since), "until": _options.moment(until), "mine": mine, "whole": whole}
-        return once(pages(self._transport, "/v1/jobs", "jobs", query))
+        query = _filters(labels, since, until, user=user, tenant=tenant, name=name, state=state, mine=mine)
+        return once(pages(self._transport, "/v1/jobs", "jobs", {**query, "ended": ended, "whole": whole}))
+
+    def remove_files(
+        self,
+        *,
+        user: str | None = None,
+        tenant: str | None = None,
+        name: str | None = None,
+        state: str | Sequence[str] | None = None,
+        labels: Mapping[str, str] | None = None,
+        since: str | datetime | timedelta | None = None,
+        until: str | datetime | timedelta | None = None,
+        mine: bool = False,
+    ) -> dict[str, list[Any]]:
+        """Deletes all files of the finished jobs that match the filters of `jobs`, like `ares rm` with filters.
+
+        It needs at least one, and selects only your own jobs without `user`. Returns the IDs in `removed`, the jobs
+        whose files are in use in `kept`, and the nodes that are still `deleting` or `unreachable`.
+        """
+        query = _filters(labels, since, until, user=user, tenant=tenant, name=name, state=state, mine=mine)
+        result: dict[str, list[Any]] = {it: [] for it in ("removed", "kept", "warnings", "deleting", "unreachable")}
+        while True:
+            page = self._transport.json(Request("DELETE", "/v1/files", query, answers_s=AGENT_ANSWERS_S))
+            for key, values in result.items():
+                values += [it for it in page[key] if key == "removed" or it not in values]
+            if page["next_page"] is None:
+                break
+            query["page"] = page["next_page"]
+        for kept in result["kept"]:
+            warnings.warn(f"the files of jobs {kept['jobs']} stay: {kept['detail']}", stacklevel=2)
+        warn_of_remainder(result)
+        return result
 
     def deploy(
         self,
@@ -141,7 +171,7 @@ class Cluster:
             if duration is not None:
                 body[f"{name}_ms"] = _options.duration_ms(duration, name)
         project = self._find_project()
-        submission = _submission(command, options, project)
+        submission = _submission(command, options, project, self._is_in_job)
         if "upload" in submission:
             submission = Upload(self._transport, submission, project.env_files).send(submission)
         body["job"] = _umask.added(submission)
@@ -193,12 +223,25 @@ class Cluster:
         return self._transport.json(Request(method.upper(), path, query or {}, body, key))
 
 
+def _filters(
+    labels: Mapping[str, str] | None,
+    since: str | datetime | timedelta | None,
+    until: str | datetime | timedelta | None,
+    **plain: object,
+) -> dict[str, object]:
+    label = [f"{key}={value}" for key, value in (labels or {}).items()]
+    return {**plain, "label": label, "since": _options.moment(since), "until": _options.moment(until)}
+
+
 def _submission(
-    command: Sequence[str | os.PathLike[str]], options: Mapping[str, Any], project: _project.Project
+    command: Sequence[str | os.PathLike[str]], options: Mapping[str, Any], project: _project.Project, is_in_job: bool
 ) -> dict[str, Any]:
     if isinstance(command, str):
         raise TypeError(f'command={command!r}: expected a list of words; for a shell write ["sh", "-c", TEXT]')
-    submission = _options.fields({**project.export(project.apply(options)), "command": command})
+    merged = project.apply(options)
+    if is_in_job:
+        merged = _parent.as_child(merged, options, project)
+    submission = _options.fields({**project.export(merged), "command": command})
     scripts = Scripts(submission)
     _sweeps.check_items(submission, scripts)
     needed = _needed_variables.of_command(submission, scripts, exports_none=project.exports_none)

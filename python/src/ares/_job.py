@@ -293,7 +293,7 @@ class Job:
         For an array, those of all its tasks or their reruns, each with the task's `index`. Without `rank`, those of all
         its nodes: a path is listed for each one that wrote it, with that node's `rank`.
 
-        If the final files of a job with `persist` are unreachable, `allow_stale` reads a copy from before its end.
+        If the final files of its persistent directory are unreachable, `allow_stale` reads a copy from before its end.
         """
         query = {"rank": rank, "attempt": attempt, "allow_stale": allow_stale}
         tasks = self._array_tasks()
@@ -414,18 +414,32 @@ class Job:
         if error := self._transport.read(request, take):
             raise error
 
-    def remove_files(self, *paths: str) -> None:
+    def remove_files(self, *paths: str) -> dict[str, list[str]]:
         """Deletes these files or directories of the job on all nodes. Without a path, deletes all of its files.
 
         For an array, deletes those of all its tasks. The job must have ended or be held, and must not be an input.
+        Waits up to 10 s for the nodes, and returns those that are still `deleting` or `unreachable`.
         """
         for path in paths:
             # A URL cannot express these, and must not turn into that of all files.
             if not path or path.startswith("/") or ".." in path.split("/"):
                 raise ValueError(f"{path!r} is not a relative path in the job's own directory")
+        remainder: dict[str, list[str]] = {"warnings": [], "deleting": [], "unreachable": []}
         for suffix in [f"/{quote(path, safe='')}" for path in paths] or [""]:
-            for warning in self._transport.json(Request("DELETE", f"{self._path}/files{suffix}"))["warnings"]:
-                warnings.warn(warning, stacklevel=2)
+            answer = self._transport.json(Request("DELETE", f"{self._path}/files{suffix}", answers_s=AGENT_ANSWERS_S))
+            # A node that confirms a removal has carried out the earlier ones.
+            remainder |= {**answer, "warnings": list(dict.fromkeys(remainder["warnings"] + answer["warnings"]))}
+        warn_of_remainder(remainder)
+        return remainder
+
+
+def warn_of_remainder(removal: dict[str, list[Any]]) -> None:
+    """Tells the caller's caller what a removal has not deleted yet."""
+    for warning in removal["warnings"]:
+        warnings.warn(warning, stacklevel=3)
+    for key, what in (("deleting", "have not finished deleting yet"), ("unreachable", "delete when they return")):
+        if removal[key]:
+            warnings.warn(f"these nodes {what}: {', '.join(removal[key])}", stacklevel=3)
 
 
 _T = TypeVar("_T")

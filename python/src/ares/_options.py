@@ -33,10 +33,11 @@ class Options(Fields, total=False):
         env={"A": "b"}    its variables: it also gets those of yours that it is seen to read or ares.toml exports
         directory="/d"    where it starts, on its machine; by default in a fresh directory
         upload="."        runs in a copy of this directory, without what .gitignore and .aresignore exclude
-        persist="out"     every attempt finds this directory as the last one left it; True for all results
+        persist="out"     the only part of its own directory that the next attempt finds; by default all, False for none
         after=[job]       once these have succeeded; or [{"job": job, "kind": "afterany"}]
         ready="/health"   a server on $PORT; its clients have after=[{"job": job, "kind": "ready"}]
-        inputs=[(job, "out")]  once that job has succeeded, with a copy of its file or directory; or "17:out"
+        inputs=[(job, "out")]  once that job has succeeded, with a copy of its file or directory; or "17:out", or
+                          "17@now:out" as it is now, "17:out:ro" read-only, "17:%a.tar" and "20_%a:out" by task index
         name, tenant, priority_class, retries, image, labels, hold
         begin, deadline   a datetime; without a zone it is local time
 
@@ -167,10 +168,11 @@ def _parent(parent: Any) -> dict[str, Any]:
 
 def job_input(given: Any) -> dict[str, Any]:
     match given:
-        case str() if parts := re.fullmatch(r"([0-9]+):(.+)", given):
-            return {"job": int(parts[1]), "path": parts[2]}
+        case str() if parts := re.fullmatch(r"([0-9]+)(_%a)?(@now)?:(.+?)(:ro)?", given):
+            switches = {"same_index": parts[2], "now": parts[3], "read_only": parts[5]}
+            return {"job": int(parts[1]), "path": parts[4], **{name: True for name, it in switches.items() if it}}
         case (job, path) | {"job": job, "path": path} if isinstance(id := getattr(job, "id", job), int):
-            return {"job": id, "path": path}
+            return {**(given if isinstance(given, Mapping) else {}), "job": id, "path": path}
     raise ValueError(f'inputs has {given!r}: expected a list of (job, path) or "ID:PATH"')
 
 

@@ -55,7 +55,8 @@ class Project:
         merged = {name: value for name, value in self.defaults.items() if name not in overridden} | dict(options)
         # Files in a shared directory persist anyway, and a job cannot take its own to a partner cluster.
         is_shared = "upload" in self.defaults and not merged.get("upload")
-        if "persist" not in given and (is_shared or given & {"anywhere", "clusters", "region"}):
+        is_lent = given & {"anywhere", "clusters", "region"}
+        if merged.get("persist") and "persist" not in given and (is_shared or is_lent):
             merged.pop("persist", None)
         if self.defaults.get("gpus") and not merged.keys() & (GPU_COUNTS | GPU_SHARES):
             raise ValueError(
@@ -64,7 +65,7 @@ class Project:
         for name in {"env", "labels"} & given & self.defaults.keys():
             merged[name] = {**self.defaults[name], **options[name]}
         if self.starts_here and not merged.get("upload") and not merged.get("inputs"):
-            merged.setdefault("directory", _current_directory())
+            merged.setdefault("directory", current_directory())
         for name in {"stdout", "stderr"} & self.defaults.keys() - options.keys():
             merged[name] = _job_file.path(merged[name], Path(merged.get("directory") or "."))
         return merged
@@ -79,16 +80,24 @@ class Project:
         if gets_own_tools:
             exported |= _environment.home_directories()
         # An editable installation in the activated environment would import the original instead of the upload.
-        is_activated = (gets_own_tools and not options.get("upload")) or exported.keys() & _environment.ROOTS
+        is_passed_on = gets_own_tools and not _leaves_environment_behind(options)
+        is_activated = is_passed_on or exported.keys() & _environment.ROOTS
         if is_activated and not env.keys() & _environment.ROOTS:
             exported |= _environment.activated()
         return _environment.with_exported(options, exported)
 
 
+def _leaves_environment_behind(options: Mapping[str, Any]) -> bool:
+    """A child's copy of its parent's directory lacks an environment that lies there."""
+    if parent := options.get("parent"):
+        return any(Path(os.environ.get(name, "")).is_relative_to(parent["root"]) for name in _environment.ROOTS)
+    return bool(options.get("upload"))
+
+
 def find() -> Project:
     """The project of the current directory, which is empty without a file. One that others control is refused."""
     try:
-        here = _current_directory()
+        here = current_directory()
     except FileNotFoundError:
         return Project()
     for path in (it / FILE_NAME for it in (here, *here.parents) if os.path.isfile(it / FILE_NAME)):
@@ -105,7 +114,7 @@ def find() -> Project:
     return Project()
 
 
-def _current_directory() -> Path:
+def current_directory() -> Path:
     """Prefers the shell's name for it, since the nodes may know shared storage only by that link."""
     real, named = Path.cwd(), Path(os.environ.get("PWD", ""))
     return named if named.is_absolute() and named.resolve() == real else real

@@ -103,6 +103,8 @@ def _local_directory(submission: Mapping[str, Any]) -> Path:
     """The directory of this machine that corresponds to the one in which the job starts."""
     if "directory" in submission:
         return Path(submission["directory"])
+    if parent := submission.get("parent"):
+        return Path(parent["root"], parent.get("directory", ""))
     if "upload" in submission and not Path.cwd().is_relative_to(Path(submission["upload"]).resolve()):
         return Path(submission["upload"])
     return Path()
