@@ -29,6 +29,11 @@ struct Page {
     /// Length of `held`; 0 = empty.
     held_bytes: AtomicU64,
     held: [AtomicU8; HELD_BYTES],
+    /// The agent wants the rank frozen until then, in ms of CLOCK_BOOTTIME; 0 = not at all. Shims of earlier releases
+    /// ignore it.
+    freeze_until: AtomicU64,
+    /// The value of `freeze_until` when the shim last found all processes frozen.
+    confirmed_freeze: AtomicU64,
     /// The last output that matched the stall pattern, in ms of CLOCK_BOOTTIME; 0 = none.
     matched_at: AtomicU64,
     /// The fields of [`Activity`]. Shims of earlier releases leave them 0.
@@ -41,7 +46,7 @@ struct Page {
     limit: AtomicU64,
 }
 
-const HELD_BYTES: usize = BYTES - size_of::<[u64; 13]>();
+const HELD_BYTES: usize = BYTES - size_of::<[u64; 15]>();
 const _: () = assert!(size_of::<Page>() == BYTES);
 
 const UNIQUE: usize = 16;
@@ -175,6 +180,29 @@ impl ControlPage {
 
     pub fn set_limit(&self, limit_ms: u64) {
         self.page().limit.store(limit_ms.saturating_add(1), Ordering::Release);
+    }
+
+    /// Until when the rank is to be frozen; 0 = not at all.
+    pub fn freeze_until(&self) -> u64 {
+        self.page().freeze_until.load(Ordering::Acquire)
+    }
+
+    pub fn set_freeze_until(&self, until: u64) {
+        self.page().freeze_until.store(until, Ordering::Release);
+    }
+
+    /// Renews or ends the freeze that was to last until `current`. Returns false if the other side has changed it. The shim
+    /// ends a freeze before it thaws, so the agent learns here whether the rank has been frozen all the time.
+    pub fn replace_freeze(&self, current: u64, until: u64) -> bool {
+        self.page().freeze_until.compare_exchange(current, until, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    }
+
+    pub fn confirmed_freeze(&self) -> u64 {
+        self.page().confirmed_freeze.load(Ordering::Acquire)
+    }
+
+    pub fn confirm_freeze(&self, until: u64) {
+        self.page().confirmed_freeze.store(until, Ordering::Release);
     }
 
     pub fn is_open(&self) -> bool {

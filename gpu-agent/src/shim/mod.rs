@@ -30,6 +30,7 @@
 pub mod bootstrap;
 pub mod deadline_watchdog;
 pub mod exec;
+mod freezer;
 pub(crate) mod graceful_stop;
 pub mod isolation;
 pub(crate) mod process_tree;

@@ -17,6 +17,7 @@ use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerf
 
 use super::deadline_watchdog::{Alarm, Deadline};
 use super::exec::{self, ChildStdio, ExecResult, OutputPipes, Starting};
+use super::freezer::Freezer;
 use super::graceful_stop::{self, Delivery, GracefulStop, SignalScope};
 use super::isolation::enter_container::Container;
 use super::isolation::{cgroup_limits, containment};
@@ -118,6 +119,7 @@ pub(super) struct Shim {
     killed_before: Option<u64>,
     /// From the rank's start until its end.
     gauge: Option<UsageTracker>,
+    freezer: Freezer,
     steps: Steps,
     wall: Wall,
     task_logs: TaskLogs,
@@ -172,6 +174,7 @@ impl Shim {
             left: Vec::new(),
             killed_before: None,
             gauge: None,
+            freezer: Freezer::default(),
             wall: Wall::default(),
         })
     }
@@ -205,6 +208,7 @@ impl Shim {
             let Some(mut at) = self.watch.next_wake() else {
                 return Ok(());
             };
+            at = self.freezer.follow(&self.control).map_or(at, |next| at.min(next));
             self.set_alarm(at);
             self.saving.take_if(|saving| !self.watch.is_in_grace() || !saving.advance());
             self.warning.take_if(|warning| !warning.advance());
@@ -330,6 +334,7 @@ impl Shim {
             Err(failure) => return self.fail(failure),
         };
         self.gauge = Some(gauge);
+        self.freezer = Freezer::new(&self.spec, &held);
         self.rank = Some(starting.pid);
         self.starting = Some(starting);
         if let Err(error) = self.deadline.enforce(self.spec.containment.clone()) {
@@ -454,6 +459,7 @@ impl Shim {
     fn signal(&mut self, number: u8) {
         if let (Some(rank), Ok(signal)) = (self.rank, Signal::try_from(i32::from(number))) {
             let grace_ms = self.watch.next_wake().map_or(0, |killed_at| killed_at.saturating_sub(boot_ms()));
+            self.freezer.interrupt(&self.control);
             self.warning = None;
             self.stop_signal = Some(signal);
             self.saving = GracefulStop::begin(rank, signal, Duration::from_millis(grace_ms), self.spec.signal_scope);
@@ -467,6 +473,7 @@ impl Shim {
     fn warn(&mut self, number: u8) {
         let (Some(rank), Ok(signal)) = (self.rank, Signal::try_from(i32::from(number))) else { return };
         let scope = if self.spec.batch_signal { SignalScope::First } else { self.spec.signal_scope };
+        self.freezer.interrupt(&self.control);
         drop(self.warning.take());
         // If only the first process gets the warning, srun has to forward it to its tasks.
         self.last_warning = (scope != SignalScope::First).then(|| (signal, boot_ms()));

@@ -51,6 +51,8 @@ pub struct CgroupSupport {
     memory: Option<ParentCgroup>,
     cores: Option<ParentCgroup>,
     devices: Option<ParentCgroup>,
+    /// From [`base_v2`].
+    v2: Option<PathBuf>,
     /// Whether ranks are at least pinned by CPU affinity, which they can override.
     binds: bool,
     files: BTreeMap<String, GpuFiles>,
@@ -84,6 +86,7 @@ impl CgroupSupport {
             memory: base(Resource::Memory, "memory"),
             cores: if cpus.is_empty() { None } else { base(Resource::Cores, "cpuset") },
             devices: if hardware.simulated && !has_devices { None } else { base(Resource::Devices, "devices") },
+            v2: v2.clone(),
             binds: !cpus.is_empty(),
             files: hardware.files.clone(),
             is_amd: !hardware.rocr.is_empty(),
@@ -129,6 +132,10 @@ impl CgroupSupport {
             must_close: numbered && !lease.gpu_uuids.is_empty() && !devices.is_empty(),
             devices,
             groups: all.into_iter().filter_map(group).collect(),
+            freezer: match containment {
+                Containment::Cgroup(path) => Some(path.clone()),
+                _ => self.v2.as_ref().map(|dir| dir.join(&name)),
+            },
         }
     }
 

@@ -26,9 +26,9 @@ pub fn set_up(limits: &Limits, cpus: &[u32]) -> Vec<Group> {
 /// The directories of a rank's groups, each once.
 pub fn paths(limits: &Limits, cpus: &[u32]) -> Vec<PathBuf> {
     let mut paths: Vec<PathBuf> = Vec::new();
-    for group in needed(limits, cpus) {
-        if !paths.contains(&group.path) {
-            paths.push(group.path.clone());
+    for path in needed(limits, cpus).map(|group| &group.path).chain(&limits.freezer) {
+        if !paths.contains(path) {
+            paths.push(path.clone());
         }
     }
     paths
