@@ -1,6 +1,7 @@
 //! Submitting, running and controlling jobs.
 
 mod bulk_operations;
+mod captures;
 mod checkpoints;
 mod children;
 mod containers;

@@ -11,7 +11,7 @@ use crate::harness::{Cluster, Running, account, ares, skipped};
 use crate::security::accounts::with;
 
 /// Starts an agent whose directory is a file system of this size. Returns false if that is not permitted.
-fn agent_on_small_disk(cluster: &mut Cluster, name: &str, size: &str) -> bool {
+pub(crate) fn agent_on_small_disk(cluster: &mut Cluster, name: &str, size: &str) -> bool {
     let dir = cluster.path(name);
     fs::create_dir(&dir).unwrap();
     let mounted = |program: &str| {
@@ -60,31 +60,14 @@ fn older_checkpoints_that_a_job_kept_remain_fetchable_after_a_restart() {
         for name in best last; do echo $ARES_ATTEMPT >$name; ares checkpoint done --wait $name; done
         [ $ARES_ATTEMPT != 1 ] || ares requeue $ARES_JOB_ID; exec sleep 600"#;
     let mut cluster = Cluster::start();
-    // On a host whose own disk is nearly full, the agent would rightly delete the older checkpoint too.
-    if !agent_on_small_disk(&mut cluster, "n1", "40M") {
-        cluster.agent("n1", &[]);
-    }
-    let job = cluster.submit(&[], SCRIPT);
+    cluster.agent("n1", &[]);
+    let job = cluster.submit(&["--persist="], SCRIPT);
     cluster.until("the job restarts", |cluster| cluster.job(&job).attempt == 2);
     cluster.until("only the superseded checkpoint is deleted", |cluster| {
         let results = cluster.json(&["fetch", &job, "--attempt", "1"]);
         results.as_array().unwrap().iter().map(|file| &file["path"]).eq([&json!("best")])
     });
     cluster.ares(&["cancel", &job]).ok();
-}
-
-/// Each attempt keeps two saves, which together take a fifth of the disk.
-#[test]
-fn older_checkpoints_are_deleted_when_the_disk_runs_low() {
-    const SCRIPT: &str = r#"set -e; cd "$ARES_ATTEMPT_DIR/work"; rm -f last
-        for name in best last; do head -c 4000000 /dev/urandom >$name; ares checkpoint done --wait $name; done
-        [ $ARES_ATTEMPT = 12 ]"#;
-    let mut cluster = Cluster::start();
-    if !agent_on_small_disk(&mut cluster, "n1", "40M") {
-        return skipped("older_checkpoints_are_deleted_when_the_disk_runs_low: needs root and mount namespaces");
-    }
-    let job = cluster.submit(&["--retries=11", "--retry-initial=1ms", "--retry-multiplier=1"], SCRIPT);
-    cluster.until_state(&job, "SUCCEEDED");
 }
 
 #[test]

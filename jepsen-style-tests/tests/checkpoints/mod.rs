@@ -170,7 +170,9 @@ fn sealing_a_checkpoint_is_retried_a_limited_number_of_times_on_transient_errors
         assert!(site.agents[0].core.is_sealing());
         for _ in 0..failures {
             let Some((key, _)) = site.agents[0].operations.pop() else { break };
-            site.agents[0].core.finish(key, Err(OperationError { message: "failed".into(), is_transient }));
+            site.agents[0]
+                .core
+                .finish(key, Err(OperationError { message: "failed".into(), is_transient, blocks_restart: false }));
             site.retry_seals(0);
             assert!(!site.agents[0].core.is_sealing());
         }

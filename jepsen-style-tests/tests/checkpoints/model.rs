@@ -219,9 +219,10 @@ impl Site {
             }
         };
         self.agents[at].disk.extend(result.clone().filter(|shard| !shard.digest.is_empty()).map(|shard| (key, shard)));
-        self.agents[at]
-            .core
-            .finish(key, result.ok_or_else(|| OperationError { message: "failed".into(), is_transient }));
+        self.agents[at].core.finish(
+            key,
+            result.ok_or_else(|| OperationError { message: "failed".into(), is_transient, blocks_restart: false }),
+        );
         self.poll(at);
         true
     }

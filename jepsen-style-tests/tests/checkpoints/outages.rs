@@ -191,7 +191,6 @@ fn final_files_keep_their_node_until_another_has_a_copy() {
 fn final_files_without_a_copy_expire_with_the_results() {
     const DAY_MS: u64 = 24 * 3_600_000;
     let mut site = running(2, &[0]);
-    site.agents[0].core.expiry.keep_ms = 30 * DAY_MS;
     site.run(Command::Cancel { job: site.job });
     report_exit(&mut site, 0);
     site.agents[0].is_full = true;

@@ -124,7 +124,6 @@ fn a_checkpoint_on_shared_storage_does_not_discard_the_directory() {
 #[test]
 fn a_finished_jobs_copies_expire_with_its_results() {
     let mut site = persisting(2);
-    site.agents.iter_mut().for_each(|agent| agent.core.expiry.keep_ms = 30 * DAY_MS);
     finish(&mut site);
     let mut copies_after = |days: u64| {
         site.world.wait(days * DAY_MS);
@@ -138,7 +137,6 @@ fn a_finished_jobs_copies_expire_with_its_results() {
 #[test]
 fn the_copies_of_an_input_expire_only_long_after_its_last_reader() {
     let mut site = persisting(2);
-    site.agents.iter_mut().for_each(|agent| agent.core.expiry.keep_ms = 30 * DAY_MS);
     finish(&mut site);
     let mut reader = world::one_gpu();
     reader.body.inputs = vec![JobInput { job: site.job, path: "out".into(), task: None }];

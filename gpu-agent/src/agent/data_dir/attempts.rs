@@ -373,6 +373,12 @@ impl Attempts {
         self.read_record(token).is_err_and(|error| is_gone(&error) || is_damaged(&error))
     }
 
+    /// Whether the attempt has had shims on this node, and none is left.
+    pub fn has_ended(&self, token: u64) -> bool {
+        let has_begun = |record: AttemptRecord| self.rank_dir(token, record.live.first_rank).exists();
+        self.read_record(token).is_ok_and(has_begun) && !self.may_run(token)
+    }
+
     /// Whether a shim of this attempt may be alive.
     pub fn may_run(&self, token: u64) -> bool {
         match fs::read_dir(self.dir(token)) {

@@ -13,6 +13,7 @@ mod restore;
 mod results;
 mod save_version;
 mod selection;
+mod shared;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -24,18 +25,20 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::sys::disk_space::{DiskSpace, Shortage};
+pub use conflict::MarkOwn;
 pub(crate) use index::FILE as INDEX_FILE;
 pub use merge::{Merge, Strategy};
 pub use pack::{Checksum, Holes, Pack, Packed};
 pub(super) use persist::unchanged_files;
 pub use persist::{
-    Activity, Assemble, Assembly, BackgroundCapture, Capture, CatalogChecksum, FindMissing, Layout, Moment, Probe,
-    Tolerance, Wanted,
+    Activity, Assemble, Assembly, BackgroundCapture, Capture, Captured, CatalogChecksum, FREEZE, FindMissing, Layout,
+    Moment, Probe, THAW, Tolerance, Wanted,
 };
 pub use prune::{FindUnsaved, Prune};
 pub use receive::{Purpose, Receive};
 pub use save_version::SaveVersion;
 pub(super) use selection::is_reserved;
+pub use shared::{MakeMountPoints, MountPoint, PrepareShared};
 pub use source::Source;
 
 const CHUNK_BYTES: usize = super::MAX_FRAME_BYTES;

@@ -13,14 +13,13 @@ use crate::worker::manifest::Manifest;
 use crate::worker::work_dir::{Entry, WorkDir};
 use crate::worker::{Channel, Class, Operation};
 
-/// Deletes what was saved or restored, unless the job has changed it since. Returns whether earlier saves are left.
+/// Deletes what was saved or restored, unless the job has changed it since. The saves before the attempt's last one, such as
+/// its best epoch, stay as results.
 #[derive(Serialize, Deserialize)]
 pub struct Prune {
     pub work: Source,
     /// See [`super::SaveVersion::saved`].
     pub saved: PathBuf,
-    /// Also deletes the saves before the attempt's last one.
-    pub includes_earlier: bool,
 }
 
 impl Operation for Prune {
@@ -28,20 +27,15 @@ impl Operation for Prune {
     const CLASS: Class = Class::Cleanup;
     /// The attempt's manifest, and the list of saved files.
     type Handles = (Option<File>, File);
-    type Output = bool;
+    type Output = ();
 
     fn open(&self) -> io::Result<Self::Handles> {
         Ok((self.work.open()?.1, Manifest::open(&self.saved)?))
     }
 
     fn run(self, (manifest, saved): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
-        let saved = Manifest::read(saved);
-        saved.prune(&self.work.root)?;
-        manifest.map(Manifest::read).unwrap_or_default().prune_restored(&self.work.root)?;
-        if self.includes_earlier {
-            saved.prune_earlier(&self.work.root)?;
-        }
-        Ok(saved.has_earlier() && !self.includes_earlier)
+        Manifest::read(saved).prune(&self.work.root)?;
+        manifest.map(Manifest::read).unwrap_or_default().prune_restored(&self.work.root)
     }
 }
 
@@ -53,6 +47,8 @@ pub struct FindUnsaved {
     pub saved: PathBuf,
     /// What lies here is saved by other means.
     pub persistent: Option<PathBuf>,
+    /// New links and directories count too.
+    pub includes_all_kinds: bool,
 }
 
 impl Operation for FindUnsaved {
@@ -67,12 +63,20 @@ impl Operation for FindUnsaved {
 
     fn run(self, ((root, manifest), saved): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
         let (work, saved) = (WorkDir::results(root, manifest), saved.map(Manifest::read).unwrap_or_default());
-        for (path, _, entry) in work.walk(Path::new("")) {
-            let Ok(Entry::File(meta)) = entry else { continue };
-            let is_restored = work.manifest().is_some_and(|manifest| manifest.is_restored(&path, &meta));
-            let is_saved = saved.is_unchanged(&path, &meta) || saved.is_earlier(&path, &meta);
+        let initial_paths = work.manifest().map(Manifest::paths_and_parents).unwrap_or_default();
+        for (path, depth, entry) in work.walk(Path::new("")) {
+            let is_unsaved = match entry {
+                Ok(Entry::File(meta)) => {
+                    let is_restored = work.manifest().is_some_and(|manifest| manifest.is_restored(&path, &meta));
+                    !is_restored && !saved.is_unchanged(&path, &meta) && !saved.is_earlier(&path, &meta)
+                }
+                Ok(Entry::Link(_) | Entry::Directory { .. }) => {
+                    self.includes_all_kinds && depth > 0 && !initial_paths.contains(path.as_path())
+                }
+                _ => false,
+            };
             let is_persistent = self.persistent.as_ref().is_some_and(|directory| path.starts_with(directory));
-            if !is_restored && !is_saved && !is_persistent && !path.ancestors().any(is_reserved) {
+            if is_unsaved && !is_persistent && !path.ancestors().any(is_reserved) {
                 return Ok(true);
             }
         }

@@ -43,6 +43,8 @@ pub(super) struct Persistent<'a> {
     /// When the work directory was ready, in seconds and nanoseconds. A later ctime reveals the changes that keep a
     /// file's size and mtime, such as a new mode.
     pub staged_at: (i64, i64),
+    /// The version is for readers of this path. Fails with `ENOENT` if it does not exist.
+    pub is_pin: bool,
 }
 
 pub(super) enum Kind {
@@ -135,6 +137,10 @@ struct Selector<'a> {
 }
 
 impl Selector<'_> {
+    fn is_pin(&self) -> bool {
+        self.scope.persistent.is_some_and(|persistent| persistent.is_pin)
+    }
+
     /// Like [`Self::add_named`], with the persistent directory. Neither path need exist.
     fn add_persistent(&mut self, directory: &Path) -> io::Result<(Vec<PathBuf>, Option<PathBuf>)> {
         let has_recorded = !self.scope.source.path.as_os_str().is_empty();
@@ -142,16 +148,22 @@ impl Selector<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
             named => named?.unwrap_or_default(),
         };
-        if let Lookup::Found(real) = self.follow(directory, Staged::Copy, &mut 0)? {
-            starts.push(real);
+        match self.follow(directory, Staged::Copy, &mut 0)? {
+            Lookup::Found(real) if self.is_pin() && self.seen.get(&real) == Some(&Node::Omitted) => {
+                return Err(io::Error::other(format!("{directory:?} is not a regular file or directory")));
+            }
+            Lookup::Found(real) => starts.push(real),
+            Lookup::Missing if self.is_pin() => return Err(Errno::NOENT.into()),
+            Lookup::Outside if self.is_pin() => return Err(outside(directory)),
+            Lookup::Missing | Lookup::Outside => {}
         }
         Ok((starts, prefix))
     }
 
     /// Returns the paths that the job named, and their prefix if it named only that.
     fn add_named(&mut self) -> io::Result<(Vec<PathBuf>, Option<PathBuf>)> {
-        let Scope { source: Source { root, path, .. }, alias, .. } = *self.scope;
-        if let Some(alias) = alias.and_then(|alias| job_runtime::work_mount::relative(alias, root)) {
+        let Scope { source: Source { path, .. }, alias, .. } = *self.scope;
+        if let Some(alias) = alias.and_then(|alias| self.scope.source.relative(alias)) {
             self.follow(alias, Staged::Copy, &mut 0)?;
         }
         match self.follow(path, Staged::Copy, &mut 0)? {
@@ -182,7 +194,9 @@ impl Selector<'_> {
                 }
                 Some(Node::Link(_)) => {
                     let staged = if self.skipped.contains(&path) { Staged::Skip } else { Staged::Copy };
-                    if let Lookup::Found(target) = self.follow(&path, staged, &mut 0)? {
+                    let Lookup::Found(target) = self.follow(&path, staged, &mut 0)? else { continue };
+                    // A link to one of its own parents could give a reader all results.
+                    if !(self.is_pin() && path.starts_with(&target)) {
                         pending.push(target);
                     }
                 }
@@ -247,8 +261,10 @@ impl Selector<'_> {
         let is_untouched = self.scope.persistent.is_none_or(|it| (meta.ctime(), meta.ctime_nsec()) <= it.staged_at);
         // A new mode alone must not make the content of an uploaded file replace that of a later upload.
         let is_staged = self.manifest.is_unchanged(path, &meta);
-        let is_unchanged = is_untouched && (is_staged || self.manifest.is_restored(path, &meta))
-            || meta.is_dir() && self.was_directory(path);
+        // Each version of a persistent directory must store again what only this node of a gang has.
+        let is_restored = self.manifest.is_restored(path, &meta)
+            || self.scope.persistent.is_none() && self.manifest.is_own(path, &meta);
+        let is_unchanged = is_untouched && (is_staged || is_restored) || meta.is_dir() && self.was_directory(path);
         let state = if is_unchanged { State::Unchanged } else { State::Written };
         if is_staged && staged == Staged::Skip {
             self.skipped.insert(path.to_owned());
@@ -288,7 +304,8 @@ impl Selector<'_> {
                 || prefix.is_some_and(|it| has_prefix(path, it));
             if is_gone {
                 self.sink.record(path, Record::DELETED)?;
-            } else if let Ok(Some((_, meta))) = self.open(path)
+            } else if !self.is_pin()
+                && let Ok(Some((_, meta))) = self.open(path)
                 && self.manifest.is_unchanged(path, &meta)
             {
                 self.sink.record(path, Record::new(State::Unchanged, &meta))?;

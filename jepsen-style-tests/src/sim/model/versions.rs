@@ -246,8 +246,11 @@ impl World {
             VersionEvent::Finished(key, operation) => {
                 driver.running.remove(&key);
                 let is_transient = !matches!(*operation, Operation::Verify(_));
-                let error =
-                    || OperationError { message: "the simulated disk or network fails".to_owned(), is_transient };
+                let error = || OperationError {
+                    message: "the simulated disk or network fails".to_owned(),
+                    is_transient,
+                    blocks_restart: false,
+                };
                 let captured =
                     if let Operation::Capture { shard, .. } = &*operation { Some(shard.clone()) } else { None };
                 let result = self.run_operation(agent, key, *operation);

@@ -33,10 +33,6 @@ impl InputCopies {
         self.stored.is_empty()
     }
 
-    pub fn has_surplus(&self) -> bool {
-        self.stored.values().any(Option::is_some)
-    }
-
     pub fn report(&self) -> v1::InputReport {
         v1::InputReport {
             copies: self.stored.keys().cloned().collect(),

@@ -14,7 +14,13 @@ pub struct Removals {
     last: u64,
     /// The orders that are not carried out yet, and are not in the running batch.
     queue: Vec<FileRemoval>,
-    is_running: bool,
+    /// The token of the oldest order in the running batch.
+    running: Option<u64>,
+    /// The leader has said which of all stored copies the orders up to this token make obsolete.
+    checked: u64,
+    /// The last result of [`Self::start_completion`].
+    completing: u64,
+    completed: u64,
 }
 
 /// Whether the order names this job.
@@ -51,16 +57,69 @@ impl Removals {
 
     /// The orders to carry out now. Ends with a call of [`Self::finish_batch`].
     pub fn start_batch(&mut self) -> Option<Vec<FileRemoval>> {
-        if self.is_running || self.queue.is_empty() {
+        if self.running.is_some() || self.queue.is_empty() {
             return None;
         }
-        self.is_running = true;
+        self.running = self.queue.iter().map(|removal| removal.token).min();
         Some(std::mem::take(&mut self.queue))
     }
 
     /// `postponed` are the orders that have to be tried again.
     pub fn finish_batch(&mut self, postponed: Vec<FileRemoval>) {
-        self.is_running = false;
+        self.running = None;
         self.queue.extend(postponed);
+    }
+
+    /// The reply to this report has been applied to the stored copies.
+    pub fn note_answered(&mut self, sent: &v1::SyncCheckpointsRequest) {
+        if sent.only_jobs.is_empty() {
+            self.checked = self.checked.max(sent.last_removal.unwrap_or(0));
+        }
+    }
+
+    /// A new token up to which all orders are carried out, once the deletions of stored copies that have begun are done. Then
+    /// call [`Self::complete`].
+    pub fn start_completion(&mut self) -> Option<u64> {
+        let pending = self.queue.iter().map(|removal| removal.token).chain(self.running);
+        let token = pending.map(|token| token.saturating_sub(1)).fold(self.checked, u64::min);
+        if token <= self.completing {
+            return None;
+        }
+        self.completing = token;
+        Some(token)
+    }
+
+    pub fn complete(&mut self, token: u64) {
+        self.completed = self.completed.max(token);
+    }
+
+    /// For the next report.
+    pub fn completed(&self) -> u64 {
+        self.completed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_order_is_complete_only_after_a_full_report_and_all_earlier_orders() {
+        let order = |token| FileRemoval { token, ..Default::default() };
+        let mut removals = Removals::default();
+        removals.receive(&v1::SyncCheckpointsReply { removals: vec![order(5), order(9)], ..Default::default() });
+        let full = v1::SyncCheckpointsRequest { last_removal: Some(removals.last()), ..Default::default() };
+        removals.start_batch().unwrap();
+        removals.finish_batch(vec![order(9)]);
+        removals.note_answered(&v1::SyncCheckpointsRequest { only_jobs: vec![1], ..full.clone() });
+        assert_eq!(removals.start_completion(), None);
+
+        removals.note_answered(&full);
+        assert_eq!(removals.start_completion(), Some(8));
+        removals.start_batch().unwrap();
+        assert_eq!(removals.start_completion(), None);
+        removals.finish_batch(Vec::new());
+        assert_eq!(removals.start_completion(), Some(9));
+        assert_eq!(removals.completed(), 0);
     }
 }

@@ -11,6 +11,7 @@ use tokio::task::block_in_place;
 
 use super::concerns;
 use crate::agent::data_dir::attempts::Attempts;
+use crate::agent::files::inputs;
 use crate::agent::files::versions::directories::Directories;
 use crate::ipc::record::is_gone;
 use crate::worker::remove::RemovePaths;
@@ -44,7 +45,7 @@ impl Remover {
         let Ok(jobs) = block_in_place(|| self.jobs()) else { return removals };
         let mut postponed = Vec::new();
         for removal in removals {
-            let mut is_done = true;
+            let mut is_done = inputs::cache::remove(&self.attempts, &removal).await;
             for (&token, &job_id) in &jobs {
                 if concerns(&removal, job_id, token) {
                     is_done &= self.remove(token, job_id, &removal.paths).await;
@@ -86,13 +87,13 @@ impl Remover {
     }
 
     async fn delete(&self, token: u64, paths: &[String]) -> Result<()> {
-        let prepare = || {
-            let Some((dir, inode)) = self.attempts.own_work(token)? else { return Ok(None) };
-            let remove = RemovePaths { dir, paths: paths.to_vec(), inode: Some(inode) };
-            self.attempts.has_files(token)?.then(|| Ok((self.attempts.owner(token)?, remove))).transpose()
-        };
-        let prepared: Result<_> = block_in_place(prepare);
-        let Some((owner, remove)) = prepared? else { return Ok(()) };
+        let _lock = self.directories.lock(token).await;
+        block_in_place(|| self.attempts.unpin_work(token))?;
+        if !block_in_place(|| self.attempts.has_files(token))? {
+            return Ok(());
+        }
+        let owner = block_in_place(|| self.attempts.owner(token))?;
+        let remove = RemovePaths { dir: self.attempts.home(token), paths: paths.to_vec() };
         let result = self.attempts.workers().run(&owner, remove).await;
         lock(&self.changed).push(token);
         result

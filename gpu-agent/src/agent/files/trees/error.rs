@@ -45,7 +45,7 @@ impl TreeError {
         }
     }
 
-    pub(super) fn of_sync(error: io::Error) -> Self {
+    pub fn of_sync(error: io::Error) -> Self {
         if is_disk_fault(&error) { Self::WritebackFailed(error.to_string()) } else { error.into() }
     }
 

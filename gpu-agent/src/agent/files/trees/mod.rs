@@ -2,7 +2,9 @@
 //! work directory that it came from, and gets its name only once it is complete. Jobs cannot reach it; workers get a
 //! handle. The agent only passes chunks between a connection and a worker.
 
+mod capture;
 mod error;
+mod freeze;
 mod persisted;
 pub mod reader;
 
@@ -17,6 +19,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use job_runtime::atomic_file::sync_dir;
 use job_runtime::checkpoint_log::CheckpointLog;
+use proto::server::Quota;
 use proto::v1::agent_trees_client::AgentTreesClient;
 use proto::{Client, v1};
 use tokio::runtime::Handle;
@@ -30,15 +33,15 @@ use crate::agent::launch::accounts::{ACCOUNT, Accounts, Refusal};
 use crate::agent::workers::Owner;
 use crate::ipc::record::{Failure, is_gone};
 use crate::sys::credentials::Credentials;
-use crate::worker::manifest;
 use crate::worker::remove::RemovePaths;
 use crate::worker::seal::Seal;
 pub use crate::worker::transfer::Summary;
 use crate::worker::transfer::{
     Checksum, Digest, INDEX_FILE, Merge, Purpose, Receive, SaveVersion, Source, Strategy, Wanted,
 };
+pub use capture::{CaptureOrder, Pause};
 pub use error::TreeError;
-pub use persisted::CaptureOrder;
+pub use freeze::MAX_FREEZE;
 
 const DIR: &str = "trees";
 /// For each chunk. The first may wait for one of the sender's workers.
@@ -53,6 +56,8 @@ pub struct Trees {
     client: Client,
     accounts: Accounts,
     deletions: Arc<Mutex<Vec<JoinHandle<()>>>>,
+    /// A lock for each attempt that is frozen.
+    freezes: Quota,
 }
 
 /// A tree without a name, which is deleted on drop.
@@ -89,7 +94,7 @@ impl Trees {
     /// Discards the unfinished trees of an earlier agent.
     pub fn new(attempts: Attempts, client: Client, accounts: Accounts, runtime: Handle) -> Self {
         let trash = Trash { attempts, runtime };
-        let trees = Self { trash, client, accounts, deletions: Arc::default() };
+        let trees = Self { trash, client, accounts, deletions: Arc::default(), freezes: Quota::new(1) };
         for name in trees.entries().unwrap_or_default().iter().filter(|name| !is_name(name)) {
             let _ = trees.remove(name);
         }
@@ -135,6 +140,14 @@ impl Trees {
         let mut tasks = self.deletions.lock().unwrap_or_else(PoisonError::into_inner);
         tasks.retain(|task| !task.is_finished());
         tasks
+    }
+
+    /// Returns when the deletions that have begun so far are done, however long that takes.
+    pub async fn finish_deletions(&self) {
+        let tasks: Vec<_> = self.deletions().iter().map(JoinHandle::abort_handle).collect();
+        while !tasks.iter().all(|task| task.is_finished()) {
+            tokio::time::sleep(DELETION_POLL_INTERVAL).await;
+        }
     }
 
     async fn await_deletions(&self) {
@@ -183,10 +196,9 @@ impl Trees {
     /// A recorded checkpoint, and the path by which the job named it. `path` is resolved, since other nodes may lack the
     /// links; only the caller's node knows the original.
     fn recorded(&self, token: u64, path: &str) -> (Source, Option<PathBuf>) {
-        let manifest = Some(self.attempts().dir(token).join(manifest::FILE));
         let request = CheckpointLog::in_dir(&self.attempts().dir(token)).newest().ok().flatten();
         let alias = request.and_then(|(request, _)| (request.snapshot?.path == path).then(|| request.path.into()));
-        (Source { root: self.attempts().work(token), path: path.into(), manifest }, alias)
+        (self.attempts().source(token, path), alias)
     }
 
     /// Reads the whole tree.
@@ -200,9 +212,9 @@ impl Trees {
         self.sync_tree(self.dir(name)).await.map_err(TreeError::of_sync)
     }
 
-    async fn sync_tree(&self, dir: PathBuf) -> io::Result<()> {
+    pub async fn sync_tree(&self, dir: PathBuf) -> io::Result<()> {
         let owner = block_in_place(|| Owner::of_dir(&dir))?;
-        self.attempts().workers().run(&owner, Seal { dir, manifest: None, inode: None }).await?;
+        self.attempts().workers().run(&owner, Seal { dir, manifest: None, aliases: Vec::new() }).await?;
         block_in_place(|| sync_dir(self.attempts().root()))
     }
 
@@ -238,7 +250,7 @@ impl Trees {
         if paths.is_empty() {
             return Ok(());
         }
-        let remove = RemovePaths { dir: tree.dir.clone(), paths, inode: None };
+        let remove = RemovePaths { dir: tree.dir.clone(), paths };
         self.attempts().workers().run(owner, remove).await.map_err(TreeError::local)
     }
 

@@ -1,4 +1,4 @@
-//! Makes and copies the trees of persistent directories, which have a catalog and share their files.
+//! Verifies and copies the trees of persistent directories, which have a catalog and share their files.
 
 use std::path::PathBuf;
 
@@ -7,73 +7,11 @@ use tokio::task::block_in_place;
 
 use super::{Summary, Temporary, TreeError, Trees};
 use crate::agent::workers::Owner;
-use crate::worker::transfer::{
-    Assemble, Assembly, BackgroundCapture, Capture, CatalogChecksum, FindMissing, Layout, Moment, Purpose, Wanted,
-};
-
-/// In the attempt's directory. See [`Capture::baseline`].
-const BASELINE_FILE: &str = "recorded-checkpoint";
-
-pub struct CaptureOrder<'a> {
-    pub shard: &'a v1::Shard,
-    pub name: &'a str,
-    pub moment: Moment,
-    /// The names of the job's earlier trees.
-    pub bases: &'a [String],
-    pub max_bytes: u64,
-    pub saved: Option<PathBuf>,
-}
+use crate::worker::transfer::{Assemble, Assembly, CatalogChecksum, FindMissing, Layout, Purpose, Wanted};
 
 impl Trees {
-    fn dirs(&self, names: &[String]) -> Vec<PathBuf> {
+    pub(super) fn dirs(&self, names: &[String]) -> Vec<PathBuf> {
         names.iter().map(|name| self.dir(name)).collect()
-    }
-
-    /// Stores an attempt's persistent directory, without syncing it. Returns its size, or `None` if it has nothing to keep.
-    pub async fn capture(&self, order: CaptureOrder<'_>) -> Result<Option<u64>, TreeError> {
-        let CaptureOrder { shard, name, moment, bases, max_bytes, saved } = order;
-        let v1::ShardId { token, index, .. } = shard.id.unwrap_or_default();
-        let refusal = |why: &str| TreeError::Refused(why.to_owned());
-        let directory = block_in_place(|| self.attempts().path_to_capture(token));
-        let directory = directory.ok_or_else(|| refusal("the node does not have the attempt's directory"))?;
-        if block_in_place(|| self.attempts().may_have_lost_writes(token)) {
-            return Err(refusal("the node lost power or rebooted before the attempt's files were synced"));
-        }
-        self.await_deletions().await;
-        let owner = block_in_place(|| self.attempts().owner(token)).map_err(TreeError::local)?;
-        let tree = block_in_place(|| self.temporary(&owner)).map_err(TreeError::local)?;
-        let (source, alias) = block_in_place(|| self.recorded(token, &shard.path));
-        // With a damaged record, links to the mount point are made relative when they are restored.
-        let seen_root = block_in_place(|| self.attempts().work_as_seen(token)).unwrap_or_else(|_| source.root.clone());
-        let (is_background, is_first_node) = (matches!(moment, Moment::Quiet { .. }), index == 0);
-        // A job that has exited with 0 is not in the middle of a save.
-        let is_final =
-            matches!(moment, Moment::AfterExit) && block_in_place(|| self.attempts().has_exited_cleanly(token));
-        let baseline = (!is_final).then(|| self.attempts().dir(token).join(BASELINE_FILE));
-        let (bases, target) = (self.dirs(bases), tree.dir.clone());
-        let capture = Capture {
-            source,
-            alias,
-            baseline,
-            directory,
-            seen_root,
-            moment,
-            token,
-            is_first_node,
-            bases,
-            target,
-            max_bytes,
-            saved,
-        };
-        let workers = self.attempts().workers();
-        let bytes = match is_background {
-            true => workers.run(&owner, BackgroundCapture(capture)).await?,
-            false => workers.run(&owner, capture).await?,
-        };
-        if bytes.is_some() {
-            block_in_place(|| self.publish(&tree, name))?;
-        }
-        Ok(bytes)
     }
 
     /// With `reads_files`, also compares each file with the catalog.

@@ -23,7 +23,7 @@ use proto::reason::TOKEN_STALE;
 use proto::v1::{self, PersistTrigger, SnapshotPhase};
 use vocabulary::checkpoint::MAX_SNAPSHOT_BYTES;
 
-use super::surplus::{self, Conditions, Expiry, SurplusCopy};
+use super::surplus::{self, Conditions, SurplusCopy};
 
 /// After this long without the leader, a job on one node saves without it.
 const LOCAL_SAVE_DELAY_MS: u64 = 2_000;
@@ -40,6 +40,11 @@ pub type Key = (u64, u64, u32);
 pub fn key_of(shard: &v1::Shard) -> Key {
     let v1::ShardId { token, sequence, index } = shard.id.unwrap_or_default();
     (token, sequence, index)
+}
+
+/// Whether the shard is for other jobs to read. Its `job_id` is then no job's.
+pub fn is_pin(shard: &v1::Shard) -> bool {
+    shard.persist() == PersistTrigger::Pin
 }
 
 fn job_of(assignment: &v1::ShardAssignment) -> u64 {
@@ -70,6 +75,8 @@ pub struct OperationError {
     pub message: String,
     /// The operation could not run, which is no evidence against a copy.
     pub is_transient: bool,
+    /// As in `ShardFailure`.
+    pub blocks_restart: bool,
 }
 
 /// What the driver must do after a [`Core::step`].
@@ -165,12 +172,11 @@ pub struct Core {
     assignments: BTreeMap<Key, v1::ShardAssignment>,
     running: BTreeMap<Key, Operation>,
     /// Errors that the leader has yet to hear of.
-    failures: BTreeMap<Key, String>,
+    failures: BTreeMap<Key, v1::ShardFailure>,
     /// Shards that arrived with the wrong digest, until the leader has heard of them.
     suspects: BTreeSet<Key>,
     /// The size limit of a capture; `None` until the first reply.
     max_bytes: Option<u64>,
-    pub expiry: Expiry,
     /// Returned by the next step.
     actions: Vec<Action>,
     needs_sync: bool,
@@ -224,8 +230,12 @@ impl Core {
         self.copies.is_empty() && self.requests.is_empty() && self.directories.is_empty()
     }
 
-    pub fn has_surplus(&self) -> bool {
-        self.expiry.has_evictable || self.copies.values().any(|copy| matches!(copy.standing, Standing::Surplus { .. }))
+    /// Whether an operation is still using or making a copy that is no longer wanted.
+    pub fn has_pending_deletions(&self) -> bool {
+        let is_wanted = |key| {
+            self.copies.contains_key(key) || self.assignments.contains_key(key) || self.requests.contains_key(key)
+        };
+        !self.running.keys().all(is_wanted)
     }
 
     /// Reports this work directory until the leader has decided about its checkpoint files.
@@ -290,7 +300,7 @@ impl Core {
     /// The jobs for the next report; empty = all.
     fn take_scope(&mut self) -> BTreeSet<u64> {
         // These are rare, and a failure or suspect does not name its job.
-        let has_incidents = !self.failures.is_empty() || !self.suspects.is_empty() || !self.expiry.jobs().is_empty();
+        let has_incidents = !self.failures.is_empty() || !self.suspects.is_empty();
         let is_partial = std::mem::take(&mut self.may_report_partially) && !has_incidents;
         let Some(mut jobs) = self.changed_jobs.replace(BTreeSet::new()).filter(|_| is_partial) else {
             return BTreeSet::new();
@@ -318,8 +328,6 @@ impl Core {
         self.sequence += 1;
         let scope = self.take_scope();
         let copies = self.copies.values().filter(|copy| scope.is_empty() || scope.contains(&copy.shard.job_id));
-        let failure =
-            |(key, message): (&Key, &String)| v1::ShardFailure { id: Some(id_of(*key)), message: message.clone() };
         let open = self.requests.values().filter(|request| is_open(request.response.as_ref()));
         Some(v1::SyncCheckpointsRequest {
             sequence: self.sequence,
@@ -327,10 +335,9 @@ impl Core {
             only_jobs: scope.iter().copied().collect(),
             answered: open.clone().filter(|it| it.response.is_some()).filter_map(|it| it.shard.id).collect(),
             requests: open.map(|request| request.shard.clone()).collect(),
-            failures: self.failures.iter().map(failure).collect(),
+            failures: self.failures.values().cloned().collect(),
             suspects: self.suspects.iter().copied().map(id_of).collect(),
             directories: self.directories.values().copied().collect(),
-            expired_jobs: self.expiry.jobs().to_vec(),
             ..Default::default()
         })
     }
@@ -362,10 +369,6 @@ impl Core {
             }
         }
         self.evict_surplus(conditions, is_partial);
-        if !is_partial {
-            self.expiry.update(&reply.finished_jobs, conditions);
-        }
-        self.needs_sync |= self.expiry.jobs().iter().any(|job| !sent.expired_jobs.contains(job));
         self.settle_directories(&sent.directories, reply);
         for (shard, status) in sent.requests.iter().zip(&reply.statuses) {
             if let Some(request) = self.requests.get_mut(&key_of(shard)) {
@@ -459,7 +462,9 @@ impl Core {
     /// Takes the result of the shard's running operation.
     pub fn finish(&mut self, key: Key, result: Result<v1::Shard, OperationError>) {
         let Some(operation) = self.running.remove(&key) else { return };
-        if let Operation::Capture { shard, .. } = &operation {
+        if let Operation::Capture { shard, .. } = &operation
+            && !is_pin(shard)
+        {
             self.track(directory_after_capture(shard, result.as_ref().ok()));
         }
         let is_peer = self.assignments.get(&key).is_some_and(|it| it.capture);
@@ -498,7 +503,7 @@ impl Core {
             }
         }
         self.delete(key);
-        self.fail(key, error.message);
+        self.fail(key, error.message, error.blocks_restart);
     }
 
     /// Call this after each event. `open` has the newest checkpoint of each attempt, with its response, if that
@@ -578,7 +583,7 @@ impl Core {
             _ => return None,
         };
         let message = format!("{} was not saved: {error}", request.shard.path);
-        self.fail(key, error);
+        self.fail(key, error, false);
         Some(Response::Failed { message })
     }
 
@@ -601,11 +606,12 @@ impl Core {
     fn is_superseded(&self, key: Key, copy: &LocalCopy) -> bool {
         let (token, sequence, _) = key;
         let of_attempt = self.copies.range(key..).take_while(|(other, _)| other.0 == token);
-        let mut newer = of_attempt.filter(|(other, _)| other.1 > sequence);
+        let mut newer = of_attempt.filter(|(other, copy)| other.1 > sequence && !is_pin(&copy.shard));
         copy.shard.count == 1 && newer.any(|(_, newer)| !copy.is_sealed() || newer.is_sealed())
     }
 
-    /// Seals one copy per attempt at a time, so that frequent saves are superseded before they cost a sync.
+    /// Seals one version per attempt at a time, so that frequent saves are superseded before they cost a sync. Nothing
+    /// supersedes a pin, and a reader waits for it.
     fn start_seals(&mut self) {
         let (mut untried, mut retries) = (Vec::new(), Vec::new());
         for copy in self.copies.values().filter(|copy| !copy.is_sealed()) {
@@ -618,14 +624,15 @@ impl Core {
         // Slow retries must not starve a new version.
         for shard in untried.into_iter().chain(retries) {
             let key = key_of(&shard);
-            if !self.is_seal_running(key.0) {
+            if is_pin(&shard) || !self.is_seal_running(key.0) {
                 self.start(key, Operation::Seal(shard));
             }
         }
     }
 
     fn is_seal_running(&self, token: u64) -> bool {
-        self.running.iter().any(|(key, operation)| key.0 == token && matches!(operation, Operation::Seal(_)))
+        let seals_version = |operation: &Operation| matches!(operation, Operation::Seal(shard) if !is_pin(shard));
+        self.running.iter().any(|(key, operation)| key.0 == token && seals_version(operation))
     }
 
     /// Verifies, captures and pulls what the leader has assigned. A shard that failed waits until the leader has heard.
@@ -679,8 +686,8 @@ impl Core {
         }
     }
 
-    fn fail(&mut self, key: Key, message: String) {
-        self.failures.insert(key, message);
+    fn fail(&mut self, key: Key, message: String, blocks_restart: bool) {
+        self.failures.insert(key, v1::ShardFailure { id: Some(id_of(key)), message, blocks_restart });
         self.needs_sync = true;
     }
 }

@@ -4,26 +4,34 @@
 //! empty if a checkpoint was only restored there; the attempt's manifest names those files. Lists are not synced, since
 //! a lost one only keeps files for longer.
 //!
-//! An attempt may also have kept earlier saves, such as its best epoch. No later checkpoint replaces those, so they stay
-//! while the disk has room. Their list is then renamed to `TOKEN.earlier`.
+//! Most attempts whose directory persists by default are brief, so such an attempt gets a list only when it restores or
+//! saves a version, or ends without being brief.
 
-use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use proto::server::Quota;
 use proto::v1::CheckpointDirectory;
 use rustix::fs::{FallocateFlags, fallocate};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::block_in_place;
+use vocabulary::checkpoint::BRIEF_JOB_MS;
 
 use crate::agent::data_dir::attempts::Attempts;
-use crate::ipc::record::is_gone;
+use crate::agent::data_dir::fence::FenceEntry;
+use crate::agent::workers::Owner;
+use crate::ipc::record::{Cause, Exit, ExitRecord, Outcome, is_gone};
 use crate::sys::disk_space::DiskSpace;
-use crate::worker::manifest;
-use crate::worker::transfer::{FindUnsaved, Prune, Source};
+use crate::worker::transfer::{FindUnsaved, Prune};
 
+/// The extension of lists that 0.6.0 kept, to delete an attempt's earlier saves when the disk was low.
 const EARLIER: &str = "earlier";
+/// In the directory of an attempt that has lost its checkpoint files.
+const PRUNED: &str = "pruned";
 /// A file beside the lists that holds space for a capture after an exit.
 const RESERVE: &str = "reserve";
 /// Such a capture links the job's files, and writes only directories and lists. This holds those of about 10,000 files.
@@ -33,15 +41,25 @@ const RESERVE_BYTES: u64 = 4 << 20;
 pub(in crate::agent::files) struct Directories {
     lists: PathBuf,
     attempts: Attempts,
+    locks: Quota,
+    has_reserve: Arc<AtomicBool>,
 }
 
 impl Directories {
     pub fn new(data_dir: &Path, attempts: Attempts) -> Self {
-        Self { lists: data_dir.join("checkpoint-files"), attempts }
+        Self { lists: data_dir.join("checkpoint-files"), attempts, locks: Quota::new(1), has_reserve: Arc::default() }
+    }
+
+    /// Held while files are deleted from an ended attempt's directory, and by a capture that might meet that.
+    pub async fn lock(&self, token: u64) -> Option<OwnedSemaphorePermit> {
+        self.locks.of(&token.to_string()).acquire_owned().await.ok()
     }
 
     pub fn load(&self) -> Vec<CheckpointDirectory> {
         let parse = |entry: fs::DirEntry| {
+            if entry.path().extension().is_some_and(|extension| extension == EARLIER) {
+                let _ = fs::remove_file(entry.path());
+            }
             let name = entry.file_name();
             let (token, job_id) = name.to_str()?.split_once('-')?;
             let has_saved = entry.metadata().ok()?.len() > 0;
@@ -68,23 +86,43 @@ impl Directories {
         Ok(list)
     }
 
-    /// Whether the leader has yet to say that the directory need not be captured.
-    pub fn awaits_capture(&self, token: u64, job_id: u64) -> bool {
-        self.attempts.path_to_capture(token).is_some() && self.list(token, job_id).exists()
+    pub fn is_tracked(&self, token: u64, job_id: u64) -> bool {
+        self.list(token, job_id).exists()
     }
 
-    /// Sets space aside, so that a job that fills the disk can still be captured. Call this after [`Self::track`].
+    /// Tracks the directory if it awaits the capture after its attempt's exit, and returns it for [`Core::track`].
+    ///
+    /// [`Core::track`]: super::core::Core::track
+    pub fn track_until_captured(&self, token: u64) -> io::Result<Option<CheckpointDirectory>> {
+        if self.attempts.path_to_capture(token).is_none() {
+            return Ok(None);
+        }
+        let job_id = self.attempts.read_record(token)?.live.job_id;
+        self.track(token, job_id)?;
+        Ok(Some(CheckpointDirectory { token, job_id, has_saved: false, awaits_capture: true }))
+    }
+
+    /// Whether the leader has yet to say that the directory need not be captured.
+    pub fn awaits_capture(&self, token: u64, job_id: u64) -> bool {
+        self.attempts.path_to_capture(token).is_some() && self.is_tracked(token, job_id)
+    }
+
+    /// Sets space aside, so that a job that fills the disk can still be captured.
     pub fn reserve_space(&self) -> io::Result<()> {
-        if self.spare_bytes() < RESERVE_BYTES {
+        if self.has_reserve.load(Ordering::Relaxed) || self.spare_bytes() < RESERVE_BYTES {
             return Ok(());
         }
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.lists)?;
         let file =
             File::options().write(true).create(true).truncate(false).mode(0o600).open(self.lists.join(RESERVE))?;
-        Ok(fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)?)
+        fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)?;
+        self.has_reserve.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns whether there was a reserve.
     pub fn release_reserve(&self) -> bool {
+        self.has_reserve.store(false, Ordering::Relaxed);
         fs::remove_file(self.lists.join(RESERVE)).is_ok()
     }
 
@@ -98,27 +136,72 @@ impl Directories {
         live.first_rank.checked_div(live.ranks)
     }
 
-    /// Whether the attempt has written files that its successor would lack. Any error counts as no.
-    pub async fn has_unsaved_files(&self, token: u64) -> bool {
-        let request = block_in_place(|| {
-            let persistent = self.attempts.path_to_capture(token);
-            if !self.attempts.has_files(token).ok()? || persistent.as_deref() == Some(Path::new(".")) {
-                return None;
-            }
-            let saved = self.list(token, self.attempts.read_record(token).ok()?.live.job_id);
-            Some((self.attempts.owner(token).ok()?, FindUnsaved { work: self.work(token), saved, persistent }))
-        });
-        let Some((owner, find)) = request else { return false };
-        self.attempts.workers().run(&owner, find).await.unwrap_or(false)
+    /// As in `Consumption.left_files`. If in doubt, it has. `has_succeeded` concerns only this node's ranks.
+    pub async fn has_left_files(&self, token: u64, has_succeeded: bool) -> bool {
+        let result = match block_in_place(|| self.search_for_left_files(token, has_succeeded)) {
+            Ok(Some((owner, find))) => self.attempts.workers().run(&owner, find).await,
+            Ok(None) => Ok(false),
+            Err(error) => Err(error),
+        };
+        result.unwrap_or_else(|error| !is_gone(&error))
     }
 
-    fn work(&self, token: u64) -> Source {
-        let manifest = Some(self.attempts.dir(token).join(manifest::FILE));
-        Source { root: self.attempts.work(token), manifest, ..Source::default() }
+    /// `None` if there can be none.
+    fn search_for_left_files(&self, token: u64, has_succeeded: bool) -> io::Result<Option<(Owner, FindUnsaved)>> {
+        let record = self.attempts.read_record(token)?;
+        let is_default = record.persists_by_default;
+        // A failure on another node restarts the gang, with the files of this one.
+        let is_gang = record.grant.is_some_and(|grant| grant.nodes > 1);
+        if has_succeeded && !(is_default && is_gang) {
+            return Ok(None);
+        }
+        // A directory that persists by default is saved only if it has such files.
+        let persistent = if is_default { None } else { self.attempts.path_to_capture(token) };
+        if persistent.as_deref() == Some(Path::new(".")) || !self.attempts.has_files(token)? {
+            return Ok(None);
+        }
+        let work = self.attempts.source(token, "");
+        let saved = self.list(token, record.live.job_id);
+        let find = FindUnsaved { work, saved, persistent, includes_all_kinds: is_default };
+        Ok(Some((self.attempts.owner(token)?, find)))
+    }
+
+    /// Whether the ended attempt can be sealed without asking the leader. If that wants a version after all, it is
+    /// captured from the sealed directory.
+    fn is_brief(&self, token: u64) -> bool {
+        let Ok(record) = self.attempts.read_record(token) else { return false };
+        let FenceEntry { job_id, first_rank, ranks, .. } = record.live;
+        if !record.persists_by_default || self.is_tracked(token, job_id) {
+            return false;
+        }
+        let mut has_succeeded = true;
+        for rank in first_rank..first_rank + ranks {
+            match ExitRecord::read(&self.attempts.rank_dir(token, rank)).ok().flatten().map(|ended| ended.outcome) {
+                Some(Outcome::Exited { exit, cause, used, .. }) if used.run_ms < BRIEF_JOB_MS => {
+                    has_succeeded &= exit == Exit::OK && cause == Cause::Own;
+                }
+                _ => return false,
+            }
+        }
+        has_succeeded || self.attempts.has_files(token).is_ok_and(|has_files| !has_files)
+    }
+
+    /// Whether nothing is deleted from the ended attempt's directory until the leader has its version.
+    pub fn stays_for_capture(&self, token: u64) -> bool {
+        self.attempts.path_to_capture(token).is_some() && !self.is_brief(token)
+    }
+
+    /// As [`Attempts::seal`], but a brief attempt no longer awaits its capture. Call this with the [`Self::lock`].
+    pub async fn seal(&self, token: u64) -> io::Result<()> {
+        if block_in_place(|| self.attempts.path_to_capture(token).is_some() && self.is_brief(token)) {
+            block_in_place(|| self.attempts.end_capture(token))?;
+        }
+        self.attempts.seal(token).await
     }
 
     /// Reduces the work directory to its results, which was put off for the capture after the attempt's exit.
     pub async fn end_capture(&self, token: u64) {
+        let _lock = self.lock(token).await;
         let sealed = match block_in_place(|| self.attempts.end_capture(token)) {
             Ok(()) => self.attempts.seal(token).await,
             error => error,
@@ -139,49 +222,19 @@ impl Directories {
         if block_in_place(|| self.attempts.may_run(token)) {
             return false;
         }
-        let list = self.list(token, job_id);
-        match self.delete_files(token, list.clone(), false).await {
+        match self.delete_files(token, self.list(token, job_id)).await {
             // An epilog may kill all of the user's processes.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return false,
             Err(error) if !is_gone(&error) => tracing::warn!(token, %error, "failed to delete superseded checkpoints"),
-            Ok(true) => _ = block_in_place(|| fs::rename(list, self.earlier_list(token))),
             _ => {}
         }
         block_in_place(|| self.untrack(directory));
         true
     }
 
-    fn earlier_list(&self, token: u64) -> PathBuf {
-        self.lists.join(format!("{token}.{EARLIER}"))
-    }
-
-    /// The superseded attempts that have kept earlier saves. Forgets those whose directory has been removed.
-    pub fn with_earlier_saves(&self) -> BTreeSet<u64> {
-        let mut tokens = BTreeSet::new();
-        for path in fs::read_dir(&self.lists).into_iter().flatten().flatten().map(|entry| entry.path()) {
-            let stem = path.file_stem().filter(|_| path.extension().is_some_and(|extension| extension == EARLIER));
-            let Some(token) = stem.and_then(|stem| stem.to_str()?.parse().ok()) else { continue };
-            match self.attempts.dir(token).try_exists() {
-                Ok(false) => _ = fs::remove_file(path),
-                _ => _ = tokens.insert(token),
-            }
-        }
-        tokens
-    }
-
-    /// Deletes earlier saves, oldest attempt first, until more than `needed_bytes` are spare.
-    pub async fn free_space(&self, needed_bytes: u64) {
-        for token in block_in_place(|| self.with_earlier_saves()) {
-            if block_in_place(|| self.spare_bytes()) > needed_bytes {
-                return;
-            }
-            match self.delete_files(token, self.earlier_list(token), true).await {
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => continue,
-                Err(error) if !is_gone(&error) => tracing::warn!(token, %error, "failed to delete earlier saves"),
-                _ => tracing::info!(token, "deleted an attempt's earlier saves, because the disk is low"),
-            }
-            let _ = block_in_place(|| fs::remove_file(self.earlier_list(token)));
-        }
+    /// A job must not resume from such a directory, as a cluster that was restored from a backup might ask.
+    pub fn was_pruned(&self, token: u64) -> bool {
+        self.attempts.dir(token).join(PRUNED).exists()
     }
 
     /// A disk that cannot be checked counts as having room, so that nothing is deleted.
@@ -189,9 +242,12 @@ impl Directories {
         DiskSpace::at(self.attempts.root()).map_or(u64::MAX, |space| space.spare())
     }
 
-    /// Returns whether earlier saves are left.
-    async fn delete_files(&self, token: u64, saved: PathBuf, includes_earlier: bool) -> io::Result<bool> {
-        let (owner, work) = block_in_place(|| io::Result::Ok((self.attempts.owner(token)?, self.work(token))))?;
-        self.attempts.workers().run(&owner, Prune { work, saved, includes_earlier }).await
+    async fn delete_files(&self, token: u64, saved: PathBuf) -> io::Result<()> {
+        let _lock = self.lock(token).await;
+        let owner = block_in_place(|| self.attempts.unpin_work(token).and_then(|()| self.attempts.owner(token)))?;
+        // The disk may be full, and then the deletion matters more.
+        let _ = block_in_place(|| File::create(self.attempts.dir(token).join(PRUNED)));
+        let work = block_in_place(|| self.attempts.source(token, ""));
+        self.attempts.workers().run(&owner, Prune { work, saved }).await
     }
 }

@@ -9,9 +9,10 @@ use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response};
 use proto::{Client, Error, v1};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, block_in_place};
-use vocabulary::checkpoint::is_checkpoint_path;
+use vocabulary::checkpoint::{SEQUENCE_AFTER_EXIT, is_checkpoint_path};
 
-use super::core::{Action, Core, Key, OperationError, SEAL_RETRY_INTERVAL_MS, is_open, key_of};
+use super::core::{Action, Core, Key, Operation, OperationError, SEAL_RETRY_INTERVAL_MS, is_open, is_pin, key_of};
+use super::results;
 use super::store::{RETRY_DELAY, Store};
 use super::surplus::Conditions;
 use crate::agent::data_dir::attempts::Attempts;
@@ -48,12 +49,13 @@ pub(super) enum Event {
     },
     /// A batch of removals has ended, and these have to be tried again.
     Removed(Vec<v1::FileRemoval>),
+    /// Nothing is left of the files that the removals up to this token concern.
+    RemovalsCompleted(u64),
 }
 
 pub(super) struct Summary {
     pub is_empty: bool,
     pub is_sealing: bool,
-    pub has_surplus: bool,
     pub has_inputs: bool,
     pub unreported: BTreeSet<u64>,
 }
@@ -63,7 +65,6 @@ impl Summary {
         Self {
             is_empty: core.is_empty(),
             is_sealing: core.is_sealing(),
-            has_surplus: core.has_surplus() || inputs.has_surplus(),
             has_inputs: !inputs.is_empty(),
             unreported: core.unreported(),
         }
@@ -91,7 +92,8 @@ pub(super) struct Driver {
     in_flight: Option<Vec<Waiter>>,
     /// When the first sync since the last reply began.
     offline_since: Option<Instant>,
-    freeing_space: Arc<tokio::sync::Mutex<()>>,
+    /// As in the last reply.
+    results_after: Option<u64>,
 }
 
 impl Driver {
@@ -122,7 +124,7 @@ impl Driver {
             waiters,
             in_flight: None,
             offline_since: None,
-            freeing_space: Arc::default(),
+            results_after: None,
         }
     }
 
@@ -152,6 +154,7 @@ impl Driver {
             }
             self.start_sync();
             self.start_removals();
+            self.complete_removals();
             while self.tasks.try_join_next().is_some() {}
         }
     }
@@ -185,6 +188,10 @@ impl Driver {
                 self.core.request_sync();
             }
             Event::Removed(postponed) => self.removals.finish_batch(postponed),
+            Event::RemovalsCompleted(token) => {
+                self.removals.complete(token);
+                self.core.request_sync();
+            }
             Event::Synced(request, result) => {
                 match &result {
                     Ok(reply) => {
@@ -194,13 +201,15 @@ impl Driver {
                             self.waiters.extend(self.in_flight.take().into_iter().flatten());
                             return None;
                         }
+                        self.removals.note_answered(&request);
                         let (sent, needed_bytes) = (request.inputs.unwrap_or_default(), self.core.needed_bytes());
                         for action in self.inputs.end_sync(&sent, reply, conditions, needed_bytes) {
                             self.act_on_input(action);
                         }
                         self.receive_removals(reply);
-                        if conditions.spare_bytes <= needed_bytes {
-                            self.free_space(needed_bytes);
+                        self.results_after = reply.results_after;
+                        if self.results_after.is_some() {
+                            self.core.request_sync();
                         }
                     }
                     Err(error) => {
@@ -216,15 +225,6 @@ impl Driver {
 
     fn conditions(&self) -> Conditions {
         Conditions { now_ms: boot_ms(), spare_bytes: self.store.directories.spare_bytes() }
-    }
-
-    fn free_space(&self, needed_bytes: u64) {
-        let Ok(guard) = self.freeing_space.clone().try_lock_owned() else { return };
-        let directories = self.store.directories.clone();
-        self.store.trees.spawn_deletion(async move {
-            directories.free_space(needed_bytes).await;
-            drop(guard);
-        });
     }
 
     fn step(&mut self, summary: &watch::Sender<Summary>) {
@@ -284,6 +284,12 @@ impl Driver {
     fn act(&mut self, action: Action) {
         match action {
             Action::Start(key, operation) => {
+                // An attempt with a version is not brief. A failure to track it shows again at its end.
+                if matches!(&operation, Operation::Capture { shard, .. } if !is_pin(shard) && key.1 != SEQUENCE_AFTER_EXIT)
+                    && let Ok(Some(directory)) = self.store.directories.track_until_captured(key.0)
+                {
+                    self.core.track(directory);
+                }
                 let (store, events) = (self.store.clone(), self.events.clone());
                 self.tasks.spawn(async move {
                     let result = store.run(operation, || drop(events.send(Event::Suspect(key)))).await;
@@ -357,20 +363,39 @@ impl Driver {
         });
     }
 
+    fn complete_removals(&mut self) {
+        if self.core.has_pending_deletions() {
+            return;
+        }
+        let Some(token) = self.removals.start_completion() else { return };
+        let trees = self.store.trees.clone();
+        let events = self.events.clone();
+        self.tasks.spawn(async move {
+            trees.finish_deletions().await;
+            let _ = events.send(Event::RemovalsCompleted(token));
+        });
+    }
+
     fn start_sync(&mut self) {
         let Some(report) = self.in_flight.is_none().then(|| self.core.begin_sync()).flatten() else { return };
-        let request = v1::SyncCheckpointsRequest {
+        let mut request = v1::SyncCheckpointsRequest {
             node: self.node.clone(),
             machine_id: self.machine_id.clone(),
             inputs: Some(self.inputs.report()),
             last_removal: Some(self.removals.last()),
+            completed_removal: self.removals.completed(),
+            lacks_space: block_in_place(|| self.store.directories.spare_bytes()) == 0,
             ..report
         };
         let (client, events, is_retry) = (self.client.clone(), self.events.clone(), self.offline_since.is_some());
+        let attempts = self.attempts.clone();
+        let results_after = self.results_after;
         self.in_flight = Some(std::mem::take(&mut self.waiters));
         self.offline_since.get_or_insert_with(Instant::now);
         self.tasks.spawn(async move {
-            if is_retry {
+            request.results = results_after.and_then(|after| block_in_place(|| results::page(&attempts, after)).ok());
+            // Without the page, the leader asks for it again at once.
+            if is_retry || results_after.is_some() && request.results.is_none() {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             let reply = if request.only_jobs.is_empty() {

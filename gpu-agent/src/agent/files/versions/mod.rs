@@ -1,11 +1,13 @@
 //! Managed checkpoints: captures the versions that jobs request, keeps the copies that the leader assigns, and restores
 //! them. [`core`] decides, `driver` runs its loop, and `store` has the files. The same loop keeps `input_copies`, and takes the orders of `ares rm` (`removals`).
-//! For a job with `--persist`, `watcher` requests the versions.
+//! For a job with a persistent directory, `watcher` requests the versions.
 
 pub mod core;
 pub(super) mod directories;
 mod driver;
+mod pace;
 mod restore;
+mod results;
 mod store;
 pub mod surplus;
 mod watcher;
@@ -18,6 +20,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use proto::{Client, v1};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::block_in_place;
 
 use self::core::Core;
 use super::inputs::copies::InputCopies;
@@ -44,7 +47,7 @@ pub(crate) struct Checkpoints {
 impl Checkpoints {
     /// Blocks on the disk. The driver ends when the last clone is dropped.
     pub fn start(
-        (data_dir, boot, keep_output): (&Path, &str, Duration),
+        (data_dir, boot): (&Path, &str),
         facts: &v1::MachineFacts,
         attempts: Attempts,
         trees: Trees,
@@ -54,7 +57,6 @@ impl Checkpoints {
         let directories = Directories::new(data_dir, attempts.clone());
         let store = Store::new(data_dir, boot, trees, directories, &attempts);
         let mut core = Core::new(store.load()?, UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
-        core.expiry.keep_ms = u64::try_from(keep_output.as_millis()).unwrap_or(u64::MAX);
         store.directories.load().into_iter().for_each(|directory| core.track(directory));
         let inputs = InputCopies::new(store.load_inputs()?);
         let ((events, inbox), (publisher, summary)) =
@@ -69,21 +71,42 @@ impl Checkpoints {
         if self.attempts.path_to_capture(token).is_none() {
             return Ok(());
         }
-        let live = self.attempts.read_record(token)?.live;
-        self.store.directories.track(token, live.job_id)?;
-        if let Err(error) = self.store.directories.reserve_space() {
+        let record = self.attempts.read_record(token)?;
+        let directories = &self.store.directories;
+        if !record.persists_by_default || directories.is_tracked(token, record.live.job_id) {
+            self.track_until_captured(token)?;
+        }
+        if let Err(error) = directories.reserve_space() {
             tracing::debug!(%error, "failed to reserve disk space for the capture after an exit");
         }
-        let directory = v1::CheckpointDirectory { token, job_id: live.job_id, has_saved: false, awaits_capture: true };
-        let _ = self.events.send(Event::Track(directory));
-        self.runtime.spawn(self.store.watchers.clone().watch(token, live.first_rank == 0, self.events.downgrade()));
+        self.runtime.spawn(self.store.watchers.clone().watch(token, record, self.events.downgrade()));
         Ok(())
     }
 
-    /// Whether an ended attempt has written files that its successor would lack.
-    pub async fn has_unsaved_files(&self, token: u64) -> bool {
+    fn track_until_captured(&self, token: u64) -> io::Result<()> {
+        if let Some(directory) = self.store.directories.track_until_captured(token)? {
+            let _ = self.events.send(Event::Track(directory));
+        }
+        Ok(())
+    }
+
+    /// Seals an ended attempt's directory. One that awaits its capture is only synced, until the leader has decided about it.
+    /// That of a brief attempt does not wait.
+    pub async fn seal(&self, token: u64) -> io::Result<()> {
+        let directories = &self.store.directories;
+        let _lock = directories.lock(token).await;
+        if block_in_place(|| directories.stays_for_capture(token))
+            && let Err(error) = block_in_place(|| self.track_until_captured(token))
+        {
+            tracing::warn!(token, %error, "failed to track the directory of an attempt");
+        }
+        directories.seal(token).await
+    }
+
+    /// As in `Consumption.left_files`.
+    pub async fn has_left_files(&self, token: u64, has_succeeded: bool) -> bool {
         let directories = self.store.directories.clone();
-        self.runtime.spawn(async move { directories.has_unsaved_files(token).await }).await.unwrap_or(false)
+        self.runtime.spawn(async move { directories.has_left_files(token, has_succeeded).await }).await.unwrap_or(true)
     }
 
     /// The attempt's log has an open request for a version.
@@ -108,9 +131,9 @@ impl Checkpoints {
         self.summary.borrow().is_sealing
     }
 
-    /// Whether there are copies that the next sync deletes if the disk is low.
-    pub fn has_surplus(&self) -> bool {
-        self.summary.borrow().has_surplus
+    /// Lets the leader release the node's second copies, and deletes surplus ones.
+    pub fn report_low_disk(&self) {
+        let _ = self.events.send(Event::Sync(None));
     }
 
     /// The attempts in whose work directories `ares rm` has deleted files since the last call.

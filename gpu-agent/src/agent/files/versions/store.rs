@@ -11,20 +11,21 @@ use std::time::Duration;
 use job_runtime::atomic_file::{self, Durability};
 use proto::v1::PersistTrigger;
 use proto::{Client, Message, v1};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::block_in_place;
 use vocabulary::checkpoint::{INPUT_PREFIX, SEQUENCE_AFTER_EXIT, TREE_PREFIX, size_limit_message, tree_name};
 
-use super::core::{Key, Operation, OperationError, key_of};
+use super::core::{Key, Operation, OperationError, is_pin, key_of};
 use super::directories::Directories;
 use super::watcher::Watchers;
 use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::files::inputs::Inputs;
 use crate::agent::files::removals::remover::Remover;
 use crate::agent::files::removals::voids_input;
-use crate::agent::files::trees::{CaptureOrder, Summary, Temporary, TreeError, Trees};
+use crate::agent::files::trees::{CaptureOrder, MAX_FREEZE, Pause, Summary, Temporary, TreeError, Trees};
 use crate::agent::workers::Owner;
 use crate::ipc::record::is_gone;
-use crate::worker::transfer::{Layout, Moment, Purpose};
+use crate::worker::transfer::{Captured, Layout, Moment, Purpose};
 
 /// Networks fail briefly, and an epilog may kill all of a user's processes.
 pub(super) const MAX_TRIES: u32 = 3;
@@ -37,6 +38,8 @@ const SPACE_WAIT: Duration = Duration::from_secs(30);
 
 /// A worker holds the catalog of each in memory.
 const MAX_BASES: usize = 3;
+/// They take the place of one other base, since most are small.
+const MAX_PIN_BASES: usize = 2;
 
 #[derive(Clone)]
 pub(super) struct Store {
@@ -47,9 +50,12 @@ pub(super) struct Store {
     pub directories: Directories,
     pub watchers: Watchers,
     pub remover: Remover,
-    /// The job of each tree that has a catalog.
-    persisted: Arc<Mutex<BTreeMap<Key, u64>>>,
+    attempts: Attempts,
+    /// The job of each tree that has a catalog; `None` for a pin.
+    persisted: Arc<Mutex<Jobs>>,
 }
+
+type Jobs = BTreeMap<Key, Option<u64>>;
 
 pub(super) fn name_of((token, sequence, index): Key) -> String {
     tree_name(token, sequence, index)
@@ -70,41 +76,69 @@ fn waits_for_space(operation: &Operation, waits: u32) -> bool {
 }
 
 /// The copies that were taken after the exit of one of the job's attempts before `token`.
-fn earlier_exit_copies(persisted: &BTreeMap<Key, u64>, job_id: u64, token: u64) -> Vec<Key> {
+fn earlier_exit_copies(persisted: &Jobs, job_id: u64, token: u64) -> Vec<Key> {
     let mut keys = Vec::new();
     for (&key, &job) in persisted {
-        if job == job_id && key.0 < token && key.1 == SEQUENCE_AFTER_EXIT {
+        if job == Some(job_id) && key.0 < token && key.1 == SEQUENCE_AFTER_EXIT {
             keys.push(key);
         }
     }
     keys
 }
 
+/// The trees that are most likely to have the shard's files: its own, then the newest versions of its job or attempt, and
+/// then the newest pins of its attempt. Those of the same rank come first.
+fn choose_bases(persisted: &Jobs, own: Key, job_id: u64) -> Vec<Key> {
+    let mut versions = Vec::new();
+    let mut pins = Vec::new();
+    for (&key, &job) in persisted.iter().rev() {
+        if job.is_none() && key.0 == own.0 && key != own {
+            pins.push(key);
+        } else if key.0 == own.0 || job == Some(job_id) {
+            versions.push(key);
+        }
+    }
+    versions.sort_by_key(|key| (*key != own, key.2 != own.2));
+    versions.truncate(if pins.is_empty() { MAX_BASES } else { MAX_BASES - 1 });
+    pins.sort_by_key(|key| key.2 != own.2);
+    versions.extend(pins.into_iter().take(MAX_PIN_BASES));
+    versions
+}
+
+fn budget_message(new_bytes: u64) -> String {
+    format!(
+        "its {} MiB of new files exceed the budget for automatic copies, so they are saved later or at the exit \
+         (--persist DIR has no budget)",
+        new_bytes >> 20
+    )
+}
+
 impl Store {
     pub fn new(data_dir: &Path, boot: &str, trees: Trees, directories: Directories, attempts: &Attempts) -> Self {
-        let (watchers, remover) =
-            (Watchers::new(attempts.clone()), Remover::new(attempts.clone(), directories.clone()));
-        let (dir, persisted) = (data_dir.join("checkpoints"), Arc::default());
-        Self { dir, boot: boot.to_owned(), trees, directories, watchers, remover, persisted }
+        Self {
+            dir: data_dir.join("checkpoints"),
+            boot: boot.to_owned(),
+            trees,
+            watchers: Watchers::new(attempts.clone(), directories.clone()),
+            remover: Remover::new(attempts.clone(), directories.clone()),
+            directories,
+            attempts: attempts.clone(),
+            persisted: Arc::default(),
+        }
     }
 
-    fn persisted(&self) -> MutexGuard<'_, BTreeMap<Key, u64>> {
+    fn persisted(&self) -> MutexGuard<'_, Jobs> {
         self.persisted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn remember(&self, shard: &v1::Shard) {
         if shard.persist() != PersistTrigger::None && !shard.is_empty {
-            self.persisted().insert(key_of(shard), shard.job_id);
+            self.persisted().insert(key_of(shard), (!is_pin(shard)).then_some(shard.job_id));
         }
     }
 
-    /// The trees that are most likely to have the shard's files: its own, and then the job's newest of the same rank.
     fn bases(&self, shard: &v1::Shard) -> Vec<String> {
-        let own = key_of(shard);
-        let is_related = |(key, job): &(&Key, &u64)| **key == own || **job == shard.job_id;
-        let mut keys: Vec<Key> = self.persisted().iter().rev().filter(is_related).map(|(key, _)| *key).collect();
-        keys.sort_by_key(|key| (*key != own, key.2 != own.2));
-        keys.into_iter().take(MAX_BASES).map(name_of).collect()
+        choose_bases(&self.persisted(), key_of(shard), shard.job_id).into_iter().map(name_of).collect()
     }
 
     /// Reads a shard for an attempt's work directory, which will have the path `root`.
@@ -127,18 +161,49 @@ impl Store {
 
     async fn capture_directory(&self, shard: &v1::Shard, max_bytes: u64) -> Result<v1::Shard, TreeError> {
         let key = key_of(shard);
-        let (moment, saved) = match shard.persist() {
-            PersistTrigger::Exit => {
-                (Moment::AfterExit, block_in_place(|| self.directories.track(key.0, shard.job_id)).ok())
+        let token = key.0;
+        let trigger = shard.persist();
+        let is_exit = trigger == PersistTrigger::Exit;
+        if is_exit && block_in_place(|| self.directories.was_pruned(token)) {
+            return Err(TreeError::Refused("the node no longer has all files of the attempt".to_owned()));
+        }
+        let has_ended = (is_exit || is_pin(shard)) && block_in_place(|| self.attempts.has_ended(token));
+        let _lock = if has_ended { self.hold_ended_directory(token, is_exit).await? } else { None };
+        let (moment, budget, limit) = match trigger {
+            PersistTrigger::Interval => {
+                (self.watchers.moment(key), self.watchers.budget(token), self.watchers.freeze_limit(token))
             }
-            PersistTrigger::Interval => (self.watchers.moment(key), None),
-            PersistTrigger::Request | PersistTrigger::None => (Moment::Now, None),
+            _ if is_exit || has_ended => (Moment::AfterExit, None, Duration::ZERO),
+            _ => (Moment::Now, None, MAX_FREEZE),
         };
-        let (name, bases) = (name_of(key), self.bases(shard));
-        let bytes =
-            self.trees.capture(CaptureOrder { shard, name: &name, moment, bases: &bases, max_bytes, saved }).await?;
-        self.watchers.note_capture(key.0);
-        Ok(v1::Shard { bytes: bytes.unwrap_or(0), is_empty: bytes.is_none(), ..shard.clone() })
+        let saved = if is_exit { block_in_place(|| self.directories.track(token, shard.job_id)).ok() } else { None };
+        let order =
+            CaptureOrder { shard, name: &name_of(key), moment, bases: &self.bases(shard), max_bytes, budget, saved };
+        let mut pause = Pause { limit, ..Pause::default() };
+        let captured = self.trees.capture(order, &mut pause).await;
+        if !is_pin(shard) {
+            self.watchers.note_capture(token, captured.as_ref().ok(), pause);
+        }
+        match captured? {
+            Captured::Nothing => Ok(v1::Shard { bytes: 0, is_empty: true, ..shard.clone() }),
+            Captured::Stored { bytes, .. } => Ok(v1::Shard { bytes, is_empty: false, ..shard.clone() }),
+            Captured::OverBudget { new_bytes } => Err(TreeError::Refused(budget_message(new_bytes))),
+        }
+    }
+
+    /// Nothing is deleted from the ended attempt's directory while the result lives.
+    async fn hold_ended_directory(&self, token: u64, is_exit: bool) -> Result<Option<OwnedSemaphorePermit>, TreeError> {
+        // A restart waits for this capture, so it runs beside the sync of the directory.
+        if is_exit && block_in_place(|| self.directories.stays_for_capture(token)) {
+            block_in_place(|| self.attempts.unpin_work(token))?;
+            return Ok(None);
+        }
+        let lock = self.directories.lock(token).await;
+        // The capture leaves out what a seal deletes, and reports a directory that is gone.
+        if let Err(error) = self.directories.seal(token).await {
+            tracing::debug!(token, %error, "failed to seal a directory before its capture");
+        }
+        Ok(lock)
     }
 
     async fn digest(&self, shard: &v1::Shard, reads_files: bool) -> Result<Summary, TreeError> {
@@ -321,11 +386,13 @@ impl Store {
             tokio::time::sleep(RETRY_DELAY).await;
         };
         let is_transient = matches!(error, TreeError::Unreachable(_) | TreeError::Failed(_) | TreeError::DiskFull);
+        let blocks_restart = is_capture(&operation, PersistTrigger::Exit)
+            && !matches!(error, TreeError::Refused(_) | TreeError::NotFound(_));
         let message = match (error, operation) {
             (TreeError::TooLarge, Operation::Capture { max_bytes, .. }) => size_limit_message(max_bytes),
             (error, _) => error.to_string(),
         };
-        Err(OperationError { message, is_transient })
+        Err(OperationError { message, is_transient, blocks_restart })
     }
 
     async fn try_run(&self, operation: &Operation, suspect: &impl Fn()) -> Result<v1::Shard, TreeError> {
@@ -403,9 +470,18 @@ mod tests {
 
     #[test]
     fn earlier_exit_copies_lists_only_the_same_jobs_earlier_attempts() {
-        let (job, other_job, exit) = (1, 2, SEQUENCE_AFTER_EXIT);
+        let (job, other_job, exit) = (Some(1), Some(2), SEQUENCE_AFTER_EXIT);
         let persisted =
             BTreeMap::from([((3, 1, 0), job), ((4, exit, 0), job), ((5, exit, 0), other_job), ((6, exit, 0), job)]);
-        assert_eq!(earlier_exit_copies(&persisted, job, 6), [(4, exit, 0)]);
+        assert_eq!(earlier_exit_copies(&persisted, 1, 6), [(4, exit, 0)]);
+    }
+
+    #[test]
+    fn pins_and_versions_of_an_attempt_are_bases_of_each_other() {
+        let versions = [((3, 1, 0), Some(1)), ((4, 10, 0), Some(1)), ((5, 1, 0), Some(2))];
+        let pins = [(3, 2, 0), (4, 11, 0), (4, 12, 0), (4, 13, 0)].map(|key| (key, None));
+        let persisted: Jobs = versions.into_iter().chain(pins).collect();
+        assert_eq!(choose_bases(&persisted, (4, 20, 0), 1), [(4, 10, 0), (3, 1, 0), (4, 13, 0), (4, 12, 0)]);
+        assert_eq!(choose_bases(&persisted, (4, 11, 0), 99), [(4, 11, 0), (4, 10, 0), (4, 13, 0), (4, 12, 0)]);
     }
 }

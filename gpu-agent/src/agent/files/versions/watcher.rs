@@ -13,62 +13,47 @@ use job_runtime::checkpoint_log::Response;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
+use vocabulary::checkpoint::BRIEF_JOB_MS;
 
 use super::core::Key;
+use super::directories::Directories;
 use super::driver::Event;
-use crate::agent::data_dir::attempts::Attempts;
-use crate::worker::transfer::{Activity, Moment, Probe, Tolerance};
+use super::pace::Pace;
+use crate::agent::data_dir::attempts::{AttemptRecord, Attempts};
+use crate::agent::files::trees::Pause;
+use crate::sys::disk_space::DiskSpace;
+use crate::worker::transfer::{Activity, Captured, Moment, Probe, Tolerance};
 
 /// The interval starts short, since a young attempt has no version yet, and grows with its age.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_INTERVAL: Duration = Duration::from_secs(45);
 /// After a probe that found the directory busy, or a version that failed.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(3);
-const SMALL_FILES_AFTER: Duration = Duration::from_secs(30);
-/// Longer than nearly any save, because a version in the middle of one has an incomplete checkpoint.
-const ANYTHING_AFTER: Duration = Duration::from_secs(600);
 /// In the attempt's directory.
 const SURVEY_FILE: &str = "survey";
-
-#[derive(Default)]
-struct Pace {
-    /// The end of the last capture, whoever asked for it.
-    captured: Option<Instant>,
-    /// Since when a version has been due.
-    due_since: Option<Instant>,
-    /// The sequence number of this node's last request.
-    requested: u64,
-}
-
-impl Pace {
-    fn tolerance(&mut self) -> Tolerance {
-        match self.due_since.get_or_insert_with(Instant::now).elapsed() {
-            waited if waited >= ANYTHING_AFTER => Tolerance::Anything,
-            waited if waited >= SMALL_FILES_AFTER => Tolerance::SmallFiles,
-            _ => Tolerance::Appends,
-        }
-    }
-}
 
 /// Clones share their state.
 #[derive(Clone)]
 pub(super) struct Watchers {
     attempts: Attempts,
-    /// By token, while the attempt is watched.
-    paces: Arc<Mutex<BTreeMap<u64, Pace>>>,
+    directories: Directories,
+    /// By token, while the attempt is watched. With the start of that.
+    paces: Arc<Mutex<BTreeMap<u64, (Instant, Pace)>>>,
 }
 
 impl Watchers {
-    pub fn new(attempts: Attempts) -> Self {
-        Self { attempts, paces: Arc::default() }
+    pub fn new(attempts: Attempts, directories: Directories) -> Self {
+        Self { attempts, directories, paces: Arc::default() }
     }
 
-    fn with_pace<T: Default>(&self, token: u64, change: impl FnOnce(&mut Pace) -> T) -> T {
-        self.paces.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&token).map(change).unwrap_or_default()
+    /// `change` also gets the time by the pace's clock.
+    fn with_pace<T: Default>(&self, token: u64, change: impl FnOnce(&mut Pace, Duration) -> T) -> T {
+        let mut paces = self.paces.lock().unwrap_or_else(PoisonError::into_inner);
+        paces.get_mut(&token).map(|(began, pace)| change(pace, began.elapsed())).unwrap_or_default()
     }
 
     fn tolerance(&self, token: u64) -> Tolerance {
-        self.with_pace(token, |pace| Some(pace.tolerance())).unwrap_or(Tolerance::Appends)
+        self.with_pace(token, |pace, now| Some(pace.tolerance(now))).unwrap_or(Tolerance::Appends)
     }
 
     fn survey_file(&self, token: u64) -> PathBuf {
@@ -77,30 +62,45 @@ impl Watchers {
 
     /// The condition for capturing this shard of a periodic version.
     pub fn moment(&self, (token, sequence, _): Key) -> Moment {
-        let is_caller = self.with_pace(token, |pace| pace.requested == sequence);
+        let is_caller = self.with_pace(token, |pace, _| pace.requested == sequence);
         Moment::Quiet { tolerance: self.tolerance(token), survey: is_caller.then(|| self.survey_file(token)) }
     }
 
-    pub fn note_capture(&self, token: u64) {
-        self.with_pace(token, |pace| pace.captured = Some(Instant::now()));
+    fn free_bytes(&self) -> u64 {
+        let space = block_in_place(|| DiskSpace::at(self.attempts.root()));
+        space.map_or(u64::MAX, |space| if space.size == 0 { u64::MAX } else { space.free })
+    }
+
+    /// As in [`Pace::budget`].
+    pub fn budget(&self, token: u64) -> Option<u64> {
+        let free_bytes = self.free_bytes();
+        self.with_pace(token, |pace, now| pace.budget(now, free_bytes))
+    }
+
+    pub fn freeze_limit(&self, token: u64) -> Duration {
+        self.with_pace(token, |pace, now| pace.freeze_limit(now))
+    }
+
+    pub fn note_capture(&self, token: u64, captured: Option<&Captured>, pause: Pause) {
+        self.with_pace(token, |pace, now| pace.note_capture(now, captured, pause));
     }
 
     /// Runs until the attempt has ended.
-    pub async fn watch(self, token: u64, is_first_node: bool, events: mpsc::WeakUnboundedSender<Event>) {
-        self.paces.lock().unwrap_or_else(PoisonError::into_inner).insert(token, Pace::default());
+    pub async fn watch(self, token: u64, record: AttemptRecord, events: mpsc::WeakUnboundedSender<Event>) {
         let began = Instant::now();
+        let pace = Pace::new(record.persists_by_default);
+        self.paces.lock().unwrap_or_else(PoisonError::into_inner).insert(token, (began, pace));
         // The first node usually asks for all, which spares the others their own requests.
-        let interval =
-            || (began.elapsed() / 2).clamp(MIN_INTERVAL, MAX_INTERVAL).mul_f32(if is_first_node { 1.0 } else { 1.4 });
-        let (mut saved_state, mut pause) = (None, interval());
+        let factor = if record.live.first_rank == 0 { 1.0 } else { 1.4 };
+        let interval = || (began.elapsed() / 2).clamp(MIN_INTERVAL, MAX_INTERVAL).mul_f32(factor);
+        let mut saved_state = None;
+        let mut pause = interval();
         loop {
             sleep(pause).await;
             let Some(directory) = block_in_place(|| self.attempts.path_to_capture(token)) else { break };
-            let since_capture = self.with_pace(token, |pace| pace.captured).map(|at| at.elapsed());
-            if let Some(rest) =
-                since_capture.and_then(|since| interval().checked_sub(since)).filter(|rest| !rest.is_zero())
-            {
-                self.with_pace(token, |pace| pace.due_since = None);
+            let rest = self.time_until_due(token, record.live.job_id, interval());
+            if !rest.is_zero() {
+                self.with_pace(token, |pace, _| pace.due_since = None);
                 pause = rest;
                 continue;
             }
@@ -114,12 +114,11 @@ impl Watchers {
                 Some(Activity::Quiet(_) | Activity::Busy) | None => false,
             };
             pause = if is_current {
-                self.with_pace(token, |pace| pace.due_since = None);
+                self.with_pace(token, |pace, _| pace.due_since = None);
                 interval()
             } else {
                 // A directory that can never be saved, such as one over the size limit, must not be read all the time.
-                let waited =
-                    self.with_pace(token, |pace| pace.due_since).map_or(Duration::ZERO, |since| since.elapsed());
+                let waited = self.with_pace(token, |pace, now| now.saturating_sub(pace.due_since.unwrap_or(now)));
                 (waited / 5).clamp(MIN_RETRY_DELAY, MAX_INTERVAL).max(round.elapsed().min(MAX_INTERVAL))
             };
         }
@@ -127,9 +126,28 @@ impl Watchers {
         let _ = block_in_place(|| std::fs::remove_file(self.survey_file(token)));
     }
 
+    /// At most `interval`.
+    fn time_until_due(&self, token: u64, job_id: u64, interval: Duration) -> Duration {
+        let may_be_brief = !block_in_place(|| self.directories.is_tracked(token, job_id));
+        let free_bytes = self.free_bytes();
+        self.with_pace(token, |pace, now| match pace.captured {
+            _ if pace.lacks_budget(now, free_bytes) => interval,
+            Some(captured) => (captured + interval).saturating_sub(now),
+            None if pace.is_default && may_be_brief => {
+                Duration::from_millis(BRIEF_JOB_MS).saturating_sub(now).min(interval)
+            }
+            None => Duration::ZERO,
+        })
+    }
+
     async fn probe(&self, token: u64, directory: PathBuf, saved_state: Option<u64>) -> Option<Activity> {
         // The ranks may be waiting to start, or their end may not be reported yet.
         if !block_in_place(|| self.attempts.may_run(token)) {
+            return Some(Activity::Unchanged);
+        }
+        // Many jobs write only to shared storage.
+        let is_empty = block_in_place(|| self.attempts.has_files(token)).is_ok_and(|has_files| !has_files);
+        if is_empty && self.with_pace(token, |pace, _| pace.captured.is_none()) {
             return Some(Activity::Unchanged);
         }
         let (owner, work) = block_in_place(|| Some((self.attempts.owner(token).ok()?, self.attempts.work(token))))?;
@@ -150,7 +168,7 @@ impl Watchers {
     async fn request(&self, token: u64, events: &mpsc::WeakUnboundedSender<Event>) -> bool {
         // As with `ares checkpoint done`, the clock orders the requests of different nodes.
         let now_us = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
-        let sequence = self.with_pace(token, |pace| {
+        let sequence = self.with_pace(token, |pace, _| {
             pace.requested = now_us.max(pace.requested + 1);
             pace.requested
         });

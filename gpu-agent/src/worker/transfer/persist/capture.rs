@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata};
-use std::io;
+use std::io::{self, Seek};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{self, MAX_ENTRIES, as_bytes};
 use super::pool::open_bases;
+use super::recopy::{self, Freezer, Recopy};
 use super::recorded::Recorded;
 use super::survey::{Changes, QUIET_PERIOD, Stamp, Survey, Tolerance, too_many_files};
 use super::writer::Writer;
@@ -36,7 +37,7 @@ use crate::worker::{Channel, Class, Operation};
 pub enum Moment {
     /// The attempt has ended, so nothing changes any more.
     AfterExit,
-    /// The job has asked for it.
+    /// The job or a reader has asked for it.
     Now,
     /// Fails unless the directory is quiet. With a probe's survey, it must have been quiet ever since.
     Quiet { tolerance: Tolerance, survey: Option<PathBuf> },
@@ -51,7 +52,22 @@ impl Moment {
     }
 }
 
-/// Returns the size of the tree, or `None` if there is nothing to keep. Fails with `EFBIG` above `max_bytes`.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Captured {
+    /// There is nothing to keep.
+    Nothing,
+    Stored {
+        bytes: u64,
+        /// What counts against the budget.
+        new_bytes: u64,
+    },
+    OverBudget {
+        new_bytes: u64,
+    },
+}
+
+/// Fails with `EFBIG` above `max_bytes`, and with `ECANCELED` if the recorded checkpoint has changed. It may ask the agent
+/// to freeze the job; see [`Freezer`].
 #[derive(Serialize, Deserialize)]
 pub struct Capture {
     /// These two name the job's recorded checkpoint, as in `Scope`.
@@ -60,6 +76,9 @@ pub struct Capture {
     /// A file that remembers the state of that checkpoint; see `Recorded`. `None` = any state will do.
     pub baseline: Option<PathBuf>,
     pub directory: PathBuf,
+    /// These two are as in `Persistent` and `Scope`.
+    pub is_pin: bool,
+    pub may_be_pruned: bool,
     /// The path at which the job sees the root of `source`.
     pub seen_root: PathBuf,
     pub moment: Moment,
@@ -72,6 +91,8 @@ pub struct Capture {
     /// An empty directory.
     pub target: PathBuf,
     pub max_bytes: u64,
+    /// Limits the size of the files that the bases lack.
+    pub budget: Option<u64>,
     /// Receives the list of the captured files, in the format of a manifest.
     pub saved: Option<PathBuf>,
 }
@@ -88,8 +109,9 @@ pub struct Opened {
 impl Operation for Capture {
     const NAME: &'static str = "capture";
     const CLASS: Class = Class::Launch;
+    const READS_INPUT: bool = true;
     type Handles = Opened;
-    type Output = Option<u64>;
+    type Output = Captured;
 
     fn open(&self) -> io::Result<Self::Handles> {
         let survey = if let Moment::Quiet { survey, .. } = &self.moment { survey.as_deref() } else { None };
@@ -105,9 +127,9 @@ impl Operation for Capture {
         })
     }
 
-    fn run(self, opened: Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+    fn run(self, opened: Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
         fchdir(&opened.target)?;
-        Self { target: ".".into(), ..self }.capture(opened)
+        Self { target: ".".into(), ..self }.capture(opened, channel)
     }
 }
 
@@ -118,8 +140,9 @@ pub struct BackgroundCapture(pub Capture);
 impl Operation for BackgroundCapture {
     const NAME: &'static str = "background-capture";
     const CLASS: Class = Class::Background;
+    const READS_INPUT: bool = true;
     type Handles = Opened;
-    type Output = Option<u64>;
+    type Output = Captured;
 
     fn open(&self) -> io::Result<Self::Handles> {
         self.0.open()
@@ -134,61 +157,155 @@ pub(super) fn keeps_changing(what: &str) -> io::Error {
     io::Error::other(format!("{what} changed during the save, which is tried again"))
 }
 
+/// The work directory, and the files that describe it.
+struct Subject {
+    work: WorkDir,
+    manifest: Option<File>,
+    baseline: Option<File>,
+    lists_saved: bool,
+}
+
+impl Subject {
+    fn read_manifest(&self) -> io::Result<Manifest> {
+        let Some(mut file) = self.manifest.as_ref() else { return Ok(Manifest::default()) };
+        file.rewind()?;
+        Ok(Manifest::read(file.try_clone()?))
+    }
+}
+
 impl Capture {
-    pub(super) fn capture(&self, opened: Opened) -> io::Result<Option<u64>> {
-        let (work, manifest) = (WorkDir::everything(opened.source.0), opened.source.1);
-        let staged_at = manifest.as_ref().map(File::metadata).transpose()?.map(|meta| Stamp::of(&meta).modified);
-        let manifest = manifest.map(Manifest::read).unwrap_or_default();
+    pub(super) fn capture(&self, opened: Opened, freezer: &mut dyn Freezer) -> io::Result<Captured> {
+        let (root, manifest) = opened.source;
+        let work = WorkDir::everything(root);
+        let subject = Subject { work, manifest, baseline: opened.baseline, lists_saved: opened.saved.is_some() };
+        let manifest = subject.read_manifest()?;
 
-        let before = self.first_survey(&work, opened.survey)?;
-        let mut listing = Listing::new(self, &work, opened.saved.is_some());
-        let persistent = Some(Persistent { directory: &self.directory, staged_at: staged_at.unwrap_or_default() });
-        let scope = Scope { source: &self.source, alias: self.alias.as_deref(), may_be_pruned: false, persistent };
-        select(&work, &manifest, &scope, &mut listing)?;
-        if let Some(baseline) = opened.baseline.filter(|_| !self.source.path.as_os_str().is_empty()) {
-            self.check_recorded(&Recorded::observe(&work, &manifest, &self.source)?, &baseline)?;
+        let before = self.first_survey(&subject.work, opened.survey)?;
+        let mut listing = match self.list(&subject, &manifest) {
+            Err(error) if self.is_pin && error.kind() == io::ErrorKind::NotFound => return Ok(Captured::Nothing),
+            listing => listing?,
+        };
+        let changes = self.changes_since(&subject.work, &before)?;
+        if !self.is_worth_keeping(&listing, &manifest) {
+            return Ok(Captured::Nothing);
         }
-        let changes = self.changes_since(&work, &before)?;
-
-        let has_changed = listing.entries.iter().any(|entry| entry.state != State::Unchanged as u32);
-        // A restored checkpoint version may have consisted only of new modes for uploaded files.
-        let was_restored = manifest.has_restored() || manifest.restored_tree().is_some();
-        if !(has_changed || self.is_first_node && was_restored) {
-            return Ok(None);
-        }
-        if catalog::size(&listing.entries) > self.max_bytes {
-            return Err(Errno::FBIG.into());
-        }
-        let (origin, restored_tree) = (Bytes::copy_from_slice(manifest.origin()), manifest.restored_tree());
+        let origin = Bytes::copy_from_slice(manifest.origin());
+        let restored_tree = manifest.restored_tree();
         drop(manifest);
 
-        let mut writer = Writer::new(self, &work, before, changes)?;
+        let mut writer = Writer::new(self, &subject.work, &before, changes)?;
         for (path, root) in opened.bases {
             writer.add_base(root, path.file_name() == restored_tree.as_deref());
         }
-        writer.write(&mut listing)?;
+        let new_bytes = if self.budget.is_some() { writer.new_bytes(&listing) } else { 0 };
+        if self.budget.is_some_and(|budget| new_bytes > budget) {
+            return Ok(Captured::OverBudget { new_bytes });
+        }
+        let changed = writer.write(&mut listing)?;
+        if !changed.is_empty() {
+            match self.recopy_frozen(&subject, &before, &listing, &writer, freezer)? {
+                Some(frozen) => listing = frozen,
+                None => self.do_without(&changed, &subject, &mut listing, &writer)?,
+            }
+        }
         let catalog = Catalog { origin, root: as_bytes(&self.seen_root), entries: listing.entries };
         if catalog.encoded_len() as u64 > catalog::MAX_BYTES {
             return Err(io::Error::other("the list of its files and their holes is too long"));
         }
         fs::write(self.target.join(index::FILE), catalog.encode_to_vec())?;
-        if matches!(self.moment, Moment::Now) {
-            // The job may overwrite its recorded checkpoint at once, and that must show.
-            let last_change = listing.files.iter().map(|(_, stamp)| stamp.changed).max();
-            file_time::wait_until_passed(last_change.unwrap_or_default());
-        }
         // An incomplete list only keeps files for longer.
         let _ = listing.saved.zip(opened.saved).map(|(list, file)| list.overwrite(file));
-        Ok(Some(catalog::size(&catalog.entries)))
+        Ok(Captured::Stored { bytes: catalog::size(&catalog.entries), new_bytes })
+    }
+
+    fn list<'a>(&'a self, subject: &'a Subject, manifest: &Manifest) -> io::Result<Listing<'a>> {
+        let Subject { work, baseline, .. } = subject;
+        let staged = subject.manifest.as_ref().map(File::metadata).transpose()?;
+        let staged_at = staged.map(|meta| Stamp::of(&meta).modified).unwrap_or_default();
+        let scope = Scope {
+            source: &self.source,
+            alias: self.alias.as_deref(),
+            may_be_pruned: self.may_be_pruned,
+            persistent: Some(Persistent { directory: &self.directory, staged_at, is_pin: self.is_pin }),
+        };
+        let mut listing = Listing::new(self, work, subject.lists_saved);
+        select(work, manifest, &scope, &mut listing)?;
+        if let Some(baseline) = baseline {
+            self.check_recorded(&Recorded::observe(work, manifest, &self.source)?, baseline)?;
+        }
+        if catalog::size(&listing.entries) > self.max_bytes {
+            return Err(Errno::FBIG.into());
+        }
+        Ok(listing)
+    }
+
+    fn is_worth_keeping(&self, listing: &Listing, manifest: &Manifest) -> bool {
+        let has_changed = listing.entries.iter().any(|entry| entry.state != State::Unchanged as u32);
+        // A restored checkpoint version may have consisted only of new modes for uploaded files.
+        let was_restored = manifest.has_restored() || manifest.restored_tree().is_some();
+        let is_named = self.is_pin && self.directory != Path::new(".");
+        has_changed || self.is_first_node && (was_restored || is_named)
+    }
+
+    /// Brings the tree to the state at which the job is frozen, and returns its new listing. `None` if the job cannot be
+    /// frozen for long enough; the tree is then as before.
+    fn recopy_frozen<'a>(
+        &'a self,
+        subject: &'a Subject,
+        before: &Survey,
+        stored: &Listing,
+        writer: &Writer,
+        freezer: &mut dyn Freezer,
+    ) -> io::Result<Option<Listing<'a>>> {
+        let manifest = subject.read_manifest()?;
+        let mut recopy = Recopy::new(&subject.work, &self.target, stored);
+        if !freezer.freeze()? {
+            return Ok(None);
+        }
+        // A freeze can also catch the job in the middle of a save.
+        if self.moment.tolerance() != Tolerance::Anything {
+            self.changes_since(&subject.work, before)?;
+        }
+        let mut listing = self.list(subject, &manifest)?;
+        let has_held_still = recopy.copy_changed(&listing, before)?;
+        let was_frozen = freezer.thaw()?;
+        if !(has_held_still && was_frozen) {
+            return recopy.discard().map(|()| None);
+        }
+        recopy.apply(&mut listing, writer)?;
+        if matches!(self.moment, Moment::Now) {
+            // The job may overwrite its recorded checkpoint at once, and that must show.
+            file_time::wait_until_passed(listing.last_change());
+        }
+        Ok(Some(listing))
+    }
+
+    /// Deals with files that do not hold still. Only a recorded checkpoint that does not need them is worth a version.
+    fn do_without(
+        &self,
+        changed: &[PathBuf],
+        subject: &Subject,
+        listing: &mut Listing,
+        writer: &Writer,
+    ) -> io::Result<()> {
+        let needed = if matches!(self.moment, Moment::Now) && !self.is_pin {
+            let recorded = Recorded::observe(&subject.work, &subject.read_manifest()?, &self.source)?;
+            changed.iter().find(|path| recorded.needs(path))
+        } else {
+            changed.first()
+        };
+        match needed {
+            Some(path) => Err(io::Error::other(format!(
+                "{path:?} changed while it was copied, and the job could not be paused for long enough to copy it"
+            ))),
+            None => recopy::revert(changed, listing, writer.bases(), &self.target),
+        }
     }
 
     fn check_recorded(&self, recorded: &Recorded, baseline: &File) -> io::Result<()> {
         match self.moment {
             Moment::Now => recorded.save(baseline),
-            _ if recorded.has_changed(baseline) => Err(io::Error::other(format!(
-                "{:?} has changed since the job recorded it, so the saved version that has it stays",
-                self.source.path
-            ))),
+            _ if recorded.has_changed(baseline) => Err(Errno::CANCELED.into()),
             _ => Ok(()),
         }
     }
@@ -214,8 +331,8 @@ impl Capture {
 
     /// A catalog knows one root, so a link through the node's own path of the directory is stored with the job's path.
     fn as_seen(&self, target: PathBuf) -> PathBuf {
-        match target.strip_prefix(&self.source.root) {
-            Ok(rest) if self.seen_root != self.source.root => self.seen_root.join(rest),
+        match self.source.relative(&target) {
+            Some(rest) if !target.starts_with(&self.seen_root) => self.seen_root.join(rest),
             _ => target,
         }
     }
@@ -228,16 +345,31 @@ pub(super) struct Listing<'a> {
     pub entries: Vec<CatalogEntry>,
     /// The positions of the files in `entries`.
     pub files: Vec<(usize, Stamp)>,
-    /// By inode, the first path of each file with several hard links.
-    first_names: HashMap<u64, Bytes>,
+    /// By inode.
+    linked: HashMap<u64, HardLinks>,
     saved: Option<Manifest>,
+}
+
+/// The names of a file that has several.
+struct HardLinks {
+    first: Bytes,
+    unlisted: u64,
 }
 
 impl<'a> Listing<'a> {
     fn new(request: &'a Capture, work: &'a WorkDir, lists_saved: bool) -> Self {
-        let (entries, files, first_names) = Default::default();
         let saved = lists_saved.then(Manifest::default);
-        Self { request, work, entries, files, first_names, saved }
+        Self { request, work, entries: Vec::new(), files: Vec::new(), linked: HashMap::new(), saved }
+    }
+
+    /// Whether the file can be changed by a name that is not in the list, such as one in a package cache.
+    pub fn has_outside_links(&self, stamp: Stamp) -> bool {
+        self.linked.get(&stamp.inode).is_some_and(|links| links.unlisted > 0)
+    }
+
+    /// The newest ctime of a file.
+    pub fn last_change(&self) -> (i64, i64) {
+        self.files.iter().map(|(_, stamp)| stamp.changed).max().unwrap_or_default()
     }
 
     fn push(&mut self, entry: CatalogEntry) -> io::Result<()> {
@@ -266,7 +398,10 @@ impl Sink for Listing<'_> {
                     entry.holes = FileMap::find(&file, meta.len()).bounds();
                 }
                 if meta.nlink() > 1 {
-                    entry.target = self.first_names.entry(meta.ino()).or_insert_with(|| entry.path.clone()).clone();
+                    let new = HardLinks { first: entry.path.clone(), unlisted: meta.nlink() };
+                    let links = self.linked.entry(meta.ino()).or_insert(new);
+                    links.unlisted = links.unlisted.saturating_sub(1);
+                    entry.target = links.first.clone();
                 }
                 self.files.push((self.entries.len(), Stamp::of(meta)));
                 entry

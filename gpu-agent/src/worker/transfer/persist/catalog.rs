@@ -54,12 +54,14 @@ pub(super) fn record_of(entry: &CatalogEntry) -> Record {
     }
 }
 
+/// The entry's size without its holes.
+pub(super) fn data_bytes(entry: &CatalogEntry) -> u64 {
+    FileMap::from_bounds(entry.size, &entry.holes).map_or(entry.size, |map| map.data_bytes())
+}
+
 /// What counts against the size limits.
 pub(super) fn size(entries: &[CatalogEntry]) -> u64 {
     let stored = entries.iter().filter(|entry| entry.kind() != CatalogKind::Record);
-    let data_bytes = |entry: &CatalogEntry| {
-        FileMap::from_bounds(entry.size, &entry.holes).map_or(entry.size, |map| map.data_bytes())
-    };
     stored.map(|entry| data_bytes(entry).max(MIN_ENTRY_BYTES)).fold(MIN_ENTRY_BYTES, u64::saturating_add)
 }
 

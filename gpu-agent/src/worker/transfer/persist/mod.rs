@@ -6,7 +6,7 @@
 //! one tree never affects another.
 //!
 //! - [`survey`] tells whether the directory has changed, and whether it is being written.
-//! - [`capture`] makes a tree from the work directory.
+//! - [`capture`] makes a tree from the work directory, and [`recopy`] deals with the files that change meanwhile.
 //! - [`assembly`] makes one from a catalog, the node's other trees, and the files that those lack.
 
 mod assembly;
@@ -15,6 +15,7 @@ mod catalog;
 mod content;
 mod pages;
 mod pool;
+mod recopy;
 mod recorded;
 mod survey;
 #[cfg(test)]
@@ -23,6 +24,7 @@ mod writer;
 
 pub(super) use assembly::for_each_wanted;
 pub use assembly::{Assemble, Assembly, FindMissing, Layout, Wanted};
-pub use capture::{BackgroundCapture, Capture, Moment};
+pub use capture::{BackgroundCapture, Capture, Captured, Moment};
 pub use catalog::{CatalogChecksum, unchanged_files};
+pub use recopy::{FREEZE, THAW};
 pub use survey::{Activity, Probe, Tolerance};

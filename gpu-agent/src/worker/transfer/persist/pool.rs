@@ -56,6 +56,11 @@ impl Pool {
         Some(catalog)
     }
 
+    /// The earlier trees, in the order in which they were added.
+    pub fn bases(&self) -> &[WorkDir] {
+        &self.trees[1..]
+    }
+
     /// The entry has been written to the new tree.
     pub fn add(&mut self, entry: &CatalogEntry) {
         self.files.insert(entry.digest.clone(), Location::new(0, entry));

@@ -3,11 +3,13 @@
 //! A job that calls `ares checkpoint done` may overwrite or delete the files at once, and relies on getting them back as
 //! they were. While they differ, no automatic version is taken, so the one that has them stays the newest.
 
+use std::collections::HashSet;
 use std::fs::{File, Metadata};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use super::recopy::database_of;
 use super::survey::{Stamp, hash};
 use crate::worker::manifest::Manifest;
 use crate::worker::transfer::index::{Record, State};
@@ -20,6 +22,8 @@ use crate::worker::work_dir::WorkDir;
 pub(super) struct Recorded {
     summary: u64,
     has_changed_since_restore: bool,
+    /// The hash of [`database_of`] each file.
+    files: HashSet<u64>,
 }
 
 impl Sink for Recorded {
@@ -28,6 +32,7 @@ impl Sink for Recorded {
             let Stamp { size, modified, .. } = Stamp::of(meta);
             self.summary = self.summary.wrapping_add(hash((path, size, modified)));
             self.has_changed_since_restore |= state != State::Unchanged;
+            self.files.insert(hash(database_of(path)));
         }
         Ok(true)
     }
@@ -56,9 +61,14 @@ impl Recorded {
         baseline.write_all_at(&self.summary.to_le_bytes(), 0)
     }
 
-    pub fn has_changed(&self, mut baseline: &File) -> bool {
+    /// Whether the checkpoint has this file, or one that is useless without it.
+    pub fn needs(&self, path: &Path) -> bool {
+        self.files.contains(&hash(database_of(path)))
+    }
+
+    pub fn has_changed(&self, baseline: &File) -> bool {
         let mut saved = [0; 8];
-        match baseline.read_exact(&mut saved) {
+        match baseline.read_exact_at(&mut saved, 0) {
             Ok(()) => saved != self.summary.to_le_bytes(),
             Err(_) => self.has_changed_since_restore,
         }

@@ -1,4 +1,4 @@
-//! Watches a persistent directory from outside, since the job is never paused and never says when it has saved.
+//! Watches a persistent directory from outside, since the job never says when it has saved.
 //!
 //! A survey lists the size and times of every entry. If two surveys agree, the directory had that state at each instant
 //! between them. A file that is only appended to, such as a log, does not spoil this: its earlier content is still there.
@@ -252,7 +252,7 @@ fn walk(work: &WorkDir, directory: &Path, visit: &mut dyn FnMut(&Path, Stamp, bo
 }
 
 pub(super) fn too_many_files() -> io::Error {
-    io::Error::other(format!("it has more than {MAX_ENTRIES} files"))
+    io::Error::other(format!("it has more than {MAX_ENTRIES} files (--persist DIR keeps only that directory)"))
 }
 
 /// Tells whether a checkpoint version is due.

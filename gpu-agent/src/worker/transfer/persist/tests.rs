@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use proptest::prelude::{Just, ProptestConfig, prop, prop_assert_eq, prop_oneof, proptest};
@@ -110,22 +111,36 @@ impl Node {
     }
 
     fn capture(&self, moment: Moment, bases: &[&Path]) -> io::Result<Option<TempDir>> {
+        self.capture_with(bases, &mut FakeFreezer::default(), |capture| Capture { moment, ..capture })
+    }
+
+    /// `alter` changes the request for `out`, as it is now.
+    fn capture_with(
+        &self,
+        bases: &[&Path],
+        freezer: &mut FakeFreezer,
+        alter: impl FnOnce(Capture) -> Capture,
+    ) -> io::Result<Option<TempDir>> {
         let target = tempdir()?;
-        let capture = Capture {
-            source: Source { root: self.work(), path: PathBuf::new(), manifest: Some(self.manifest()) },
+        let capture = alter(Capture {
+            source: Source { root: self.work(), manifest: Some(self.manifest()), ..Source::default() },
             alias: None,
             baseline: None,
             directory: "out".into(),
+            is_pin: false,
+            may_be_pruned: false,
             seen_root: self.work(),
-            moment,
+            moment: Moment::Now,
             token: self.token,
             is_first_node: self.is_first,
             bases: bases.iter().map(PathBuf::from).collect(),
             target: target.path().into(),
             max_bytes: u64::MAX,
+            budget: None,
             saved: None,
-        };
-        Ok(capture.capture(capture.open()?)?.map(|_| target))
+        });
+        let captured = capture.capture(capture.open()?, freezer)?;
+        Ok(matches!(captured, Captured::Stored { .. }).then_some(target))
     }
 
     fn write(&self, path: &str, content: impl AsRef<[u8]>) {
@@ -141,6 +156,26 @@ impl Node {
 
     fn survey(&self) -> PathBuf {
         self.dir.path().join("survey")
+    }
+}
+
+/// Stops a thread that holds `job` while it writes. The default cannot.
+#[derive(Default)]
+struct FakeFreezer<'a> {
+    job: Option<&'a Mutex<()>>,
+    frozen: Option<MutexGuard<'a, ()>>,
+    requests: u32,
+}
+
+impl recopy::Freezer for FakeFreezer<'_> {
+    fn freeze(&mut self) -> io::Result<bool> {
+        self.requests += 1;
+        self.frozen = self.job.map(|job| job.lock().unwrap());
+        Ok(self.frozen.is_some())
+    }
+
+    fn thaw(&mut self) -> io::Result<bool> {
+        Ok(self.frozen.take().is_some())
     }
 }
 
@@ -681,4 +716,145 @@ fn a_restored_directory_keeps_its_mode() {
     manifest::Manifest::read(File::open(restarted.manifest()).unwrap()).prune_restored(&restarted.work()).unwrap();
     assert!(!restarted.work().join("out/frozen/file").exists());
     crate::sys::dir_tree::remove(&node.work()).unwrap();
+}
+
+/// One transaction: all files get the same number, and the directory of the previous one goes.
+fn commit(node: &Node, round: u64) {
+    let out = node.work().join("out");
+    let database = File::options().write(true).create(true).truncate(false).open(out.join("runs.db")).unwrap();
+    for offset in [0, 4 * MIB] {
+        database.write_all_at(&round.to_le_bytes(), offset).unwrap();
+    }
+    append(&out.join("runs.db-wal"), &round.to_le_bytes()).unwrap();
+    fs::create_dir(out.join(format!("round-{round}"))).unwrap();
+    let _ = fs::remove_dir(out.join(format!("round-{}", round.wrapping_sub(1))));
+}
+
+/// Starts a job with a database, a recorded checkpoint, and a journal of this length.
+fn node_with_database(journal_bytes: u64) -> Node {
+    let node = Node::start(1, true, &[]);
+    node.write("out/step-1/weights", "1");
+    node.write("out/runs.db", noise(0, 4 * MIB));
+    node.write("out/runs.db-wal", noise(1, journal_bytes));
+    node
+}
+
+/// Repeats a capture until the job's thread gets to write during one, which a busy machine may prevent.
+fn capture_during_writes(
+    node: &Node,
+    bases: &[&Path],
+    freezer: &mut FakeFreezer,
+    alter: impl Fn(Capture) -> Capture,
+) -> io::Result<Option<TempDir>> {
+    loop {
+        let before = freezer.requests;
+        let result = node.capture_with(bases, freezer, &alter);
+        if freezer.requests > before || result.is_err() {
+            return result;
+        }
+    }
+}
+
+#[test]
+fn a_busy_database_and_its_journal_are_copied_at_one_frozen_instant() {
+    // Of the larger journal, only the end is copied during the freeze.
+    for journal_bytes in [MIB, 64 * MIB] {
+        let node = node_with_database(journal_bytes);
+        let job = Mutex::new(());
+        let write = |round| {
+            let _running = job.lock().unwrap();
+            commit(&node, round);
+        };
+        let tree = while_writing(write, || {
+            let mut freezer = FakeFreezer { job: Some(&job), ..FakeFreezer::default() };
+            capture_during_writes(&node, &[], &mut freezer, |capture| capture).unwrap().unwrap()
+        });
+        checksum(tree.path(), true).unwrap();
+        let database = fs::read(tree.path().join("out/runs.db")).unwrap();
+        let journal = fs::read(tree.path().join("out/runs.db-wal")).unwrap();
+        let round = database.first_chunk::<8>().unwrap();
+        assert!(database.ends_with(round) && journal.ends_with(round));
+        assert!(fs::read(node.work().join("out/runs.db-wal")).unwrap().starts_with(&journal));
+        assert!(tree.path().join(format!("out/round-{}", u64::from_le_bytes(*round))).is_dir());
+        assert_eq!(fs::read_dir(tree.path().join("out")).unwrap().count(), 4);
+    }
+}
+
+#[test]
+fn without_a_freezer_a_busy_file_fails_a_pin_but_not_the_checkpoint_beside_it() {
+    let node = node_with_database(MIB);
+    let mut freezer = FakeFreezer::default();
+    let earlier = node.capture_with(&[], &mut freezer, |capture| capture).unwrap().unwrap();
+    assert_eq!(freezer.requests, 0, "files that hold still need no freeze");
+    let record = |path: &'static str| {
+        move |capture: Capture| Capture { source: Source { path: path.into(), ..capture.source }, ..capture }
+    };
+    while_writing(
+        |round| commit(&node, round),
+        || {
+            let pin = |capture| Capture { is_pin: true, ..capture };
+            assert!(capture_during_writes(&node, &[], &mut freezer, pin).is_err());
+            assert!(capture_during_writes(&node, &[], &mut freezer, record("out/runs.db-wal")).is_err());
+
+            let tree = capture_during_writes(&node, &[], &mut freezer, record("out/step-1")).unwrap().unwrap();
+            let files = ["out/step-1/weights", "out/runs.db", "out/runs.db-wal"];
+            assert_eq!(files.map(|path| tree.path().join(path).exists()), [true, false, false]);
+
+            let tree = capture_during_writes(&node, &[earlier.path()], &mut freezer, record("out/step-1"));
+            let tree = tree.unwrap().unwrap();
+            checksum(tree.path(), true).unwrap();
+            assert_eq!(files.map(|path| inode(&tree, path)), files.map(|path| inode(&earlier, path)));
+        },
+    );
+}
+
+#[test]
+fn a_pin_has_only_its_path_and_what_that_links_to() {
+    let node = Node::start(1, true, &[]);
+    for path in ["out/step-1/weights", "out/step-2/weights", "base/config", "notes"] {
+        node.write(path, path);
+    }
+    symlink("../../base", node.work().join("out/step-1/base")).unwrap();
+    symlink("..", node.work().join("out/step-1/all")).unwrap();
+    let pin = |path: &str| {
+        let alter = |capture| Capture { is_pin: true, directory: path.into(), ..capture };
+        node.capture_with(&[], &mut FakeFreezer::default(), alter).unwrap()
+    };
+    let has = |tree: TempDir| {
+        ["out/step-1/weights", "base/config", "out/step-2", "notes"].map(|path| tree.path().join(path).exists())
+    };
+    assert_eq!(pin("out/step-1").map(has), Some([true, true, false, false]));
+    assert_eq!(pin("notes").map(has), Some([false, false, false, true]));
+    assert_eq!(pin(".").map(has), Some([true; 4]));
+    assert!(pin("out/step-3").is_none());
+}
+
+#[test]
+fn the_files_of_an_ended_attempt_are_linked_unless_they_have_a_name_elsewhere() {
+    let node = Node::start(1, true, &[]);
+    for path in ["out/single", "out/twin", "out/cached"] {
+        node.write(path, path);
+    }
+    fs::hard_link(node.work().join("out/twin"), node.work().join("out/other-twin")).unwrap();
+    fs::hard_link(node.work().join("out/cached"), node.dir.path().join("cache")).unwrap();
+    let first = node.capture(Moment::AfterExit, &[]).unwrap().unwrap();
+    let second = node.capture(Moment::AfterExit, &[first.path()]).unwrap().unwrap();
+    for tree in [&first, &second] {
+        let is_linked = |path| inode(tree, path) == node.work().join(path).metadata().unwrap().ino();
+        assert_eq!(["out/single", "out/twin", "out/cached"].map(is_linked), [true, true, false]);
+    }
+}
+
+#[test]
+fn only_new_files_count_against_a_budget() {
+    let node = Node::start(1, true, &[]);
+    node.write("out/old", noise(0, MIB));
+    std::thread::sleep(TICK);
+    let base = node.capture(Moment::Now, &[]).unwrap().unwrap();
+    node.write("out/new", noise(1, 1_000));
+    let fits = |budget| {
+        let alter = |capture| Capture { budget: Some(budget), ..capture };
+        node.capture_with(&[base.path()], &mut FakeFreezer::default(), alter).unwrap().is_some()
+    };
+    assert_eq!([999, 1_000].map(fits), [false, true]);
 }

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use proto::v1::{CatalogEntry, CatalogKind};
@@ -26,13 +26,20 @@ use crate::worker::work_dir::WorkDir;
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 /// Bounds the time for [`Writer::expose_mapped_writes`].
 const MAX_SYNCED_FILES: usize = 1_000;
-/// A file that is written during its copy is copied again, unless it is so large that this would happen each time.
-const MAX_COPY_TRIES: u32 = 5;
-const MAX_RECOPIED_BYTES: u64 = 64 << 20;
 /// A smaller file is sent whole when it grows.
 const MIN_PREFIX_BYTES: u64 = 64 << 10;
 /// The second node may have missed some versions.
 const MAX_PREFIXES: usize = 4;
+
+/// What has become of a listed file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Stored,
+    /// It was temporary.
+    Gone,
+    /// It no longer has the listed content, and there is no copy.
+    Changed,
+}
 
 pub(super) struct Writer<'a> {
     request: &'a Capture,
@@ -46,13 +53,13 @@ pub(super) struct Writer<'a> {
     details: HashMap<Bytes, (Vec<u64>, Vec<Bytes>)>,
     /// By path, the size and digest of the last version of each file that may have been appended to.
     previous: HashMap<Bytes, (u64, Bytes)>,
-    before: Survey,
+    before: &'a Survey,
     changes: Changes,
     synced_files: usize,
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(request: &'a Capture, work: &'a WorkDir, before: Survey, changes: Changes) -> io::Result<Self> {
+    pub fn new(request: &'a Capture, work: &'a WorkDir, before: &'a Survey, changes: Changes) -> io::Result<Self> {
         let (pool, (known, restored, details, previous)) = (Pool::new(&request.target)?, Default::default());
         Ok(Self { request, work, pool, known, restored, details, previous, before, changes, synced_files: 0 })
     }
@@ -77,30 +84,67 @@ impl<'a> Writer<'a> {
         }
     }
 
-    pub fn write(&mut self, listing: &mut Listing) -> io::Result<()> {
+    pub fn bases(&self) -> &[WorkDir] {
+        self.pool.bases()
+    }
+
+    /// The size of the files that [`Self::write`] would read.
+    pub fn new_bytes(&self, listing: &Listing) -> u64 {
+        let mut bytes = 0u64;
+        for &(position, stamp) in &listing.files {
+            let entry = &listing.entries[position];
+            if self.known_digest(entry, stamp).is_none() {
+                bytes = bytes.saturating_add(catalog::data_bytes(entry));
+            }
+        }
+        bytes
+    }
+
+    /// Returns the files that have changed since they were listed. Their entries become deletions.
+    pub fn write(&mut self, listing: &mut Listing) -> io::Result<Vec<PathBuf>> {
+        self.create_directories_and_links(listing)?;
+        if !self.has_ended() {
+            // Or a write during a copy could leave the file's times as they were.
+            file_time::wait_until_passed(listing.last_change());
+        }
+        // What the job is most likely to change next is stored first.
+        listing.files.sort_by_key(|(_, stamp)| (stamp.size > SMALL_FILE_BYTES, Reverse(stamp.changed)));
+        let mut changed = Vec::new();
+        for &(position, stamp) in &listing.files {
+            let has_outside_links = listing.has_outside_links(stamp);
+            let entry = &mut listing.entries[position];
+            let path = as_path(&entry.path).to_owned();
+            let outcome = self.store(entry, &path, stamp, has_outside_links)?;
+            if outcome == Outcome::Stored {
+                self.pool.add(entry);
+                continue;
+            }
+            *entry = catalog::entry(&path, CatalogKind::Record, Record::DELETED);
+            if outcome == Outcome::Changed {
+                changed.push(path);
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Directories may exist already.
+    pub fn create_directories_and_links(&self, listing: &Listing) -> io::Result<()> {
         let Capture { source, target, .. } = self.request;
         for entry in &listing.entries {
             let path = as_path(&entry.path);
             match entry.kind() {
-                CatalogKind::Directory => fs::create_dir(target.join(path))?,
+                CatalogKind::Directory => fs::create_dir_all(target.join(path))?,
                 CatalogKind::Link => {
                     symlink(source.portable_target(path, as_path(&entry.target).to_owned()), target.join(path))?;
                 }
                 CatalogKind::File | CatalogKind::Record => {}
             }
         }
-        // What the job is most likely to change next is stored first.
-        listing.files.sort_by_key(|(_, stamp)| (stamp.size > SMALL_FILE_BYTES, Reverse(stamp.changed)));
-        for &(position, stamp) in &listing.files {
-            let entry = &mut listing.entries[position];
-            let copy = target.join(as_path(&entry.path));
-            if self.reuse(entry, stamp, &copy) || self.read(entry, stamp, &copy)? {
-                self.pool.add(entry);
-            } else {
-                *entry = catalog::entry(as_path(&entry.path), CatalogKind::Record, Record::DELETED);
-            }
-        }
         Ok(())
+    }
+
+    fn has_ended(&self) -> bool {
+        matches!(self.request.moment, Moment::AfterExit)
     }
 
     fn fingerprint(&self, stamp: Stamp) -> Bytes {
@@ -108,78 +152,111 @@ impl<'a> Writer<'a> {
         Bytes::copy_from_slice(&hash.as_bytes()[..16])
     }
 
-    /// Links the file from an earlier tree, if its content is known without reading it.
-    fn reuse(&self, entry: &mut CatalogEntry, stamp: Stamp, copy: &Path) -> bool {
-        entry.fingerprint = self.fingerprint(stamp);
+    /// The file's digest, if it is known without reading the file.
+    fn known_digest(&self, entry: &CatalogEntry, stamp: Stamp) -> Option<&Bytes> {
         let restored = self.restored.get(&entry.path).filter(|(size, modified, _)| {
             entry.state == State::Unchanged as u32 && (*size, *modified) == (stamp.size, stamp.modified)
         });
-        let Some(digest) = self.known.get(&entry.fingerprint).or(restored.map(|(.., digest)| digest)) else {
-            return false;
-        };
+        self.known.get(&self.fingerprint(stamp)).or(restored.map(|(.., digest)| digest))
+    }
+
+    /// Links the file from an earlier tree, if its content is known.
+    fn reuse(&self, entry: &mut CatalogEntry, stamp: Stamp, copy: &Path) -> bool {
+        let Some(digest) = self.known_digest(entry, stamp) else { return false };
         entry.digest = digest.clone();
         (entry.holes, entry.prefixes) = self.details.get(digest).cloned().unwrap_or_default();
         self.pool.link(entry, copy)
     }
 
-    /// Stores the file as it was listed, and describes it. Returns false if it was temporary, and is gone.
-    fn read(&mut self, entry: &mut CatalogEntry, listed: Stamp, copy: &Path) -> io::Result<bool> {
-        let path = as_path(&entry.path).to_owned();
-        let Some((file, _)) = self.work.open_regular(&path).map_err(|error| unreadable(&path, &error))? else {
-            return if self.changes.include(&path) { Ok(false) } else { Err(keeps_changing(&format!("{path:?}"))) };
+    /// Stores the file as it was listed, and describes it.
+    fn store(
+        &mut self,
+        entry: &mut CatalogEntry,
+        path: &Path,
+        listed: Stamp,
+        has_outside_links: bool,
+    ) -> io::Result<Outcome> {
+        let copy = self.request.target.join(path);
+        entry.fingerprint = self.fingerprint(listed);
+        // A database that has changed during the listing may not match the journal that was listed after it.
+        let is_volatile = self.changes.include(path);
+        if !is_volatile && self.reuse(entry, listed, &copy) {
+            return Ok(Outcome::Stored);
+        }
+        let Some((file, _)) = self.work.open_regular(path).map_err(|error| unreadable(path, &error))? else {
+            return match self.request.moment {
+                _ if is_volatile => Ok(Outcome::Gone),
+                Moment::Now => Ok(Outcome::Changed),
+                _ => Err(keeps_changing(&format!("{path:?}"))),
+            };
         };
-        let has_ended = matches!(self.request.moment, Moment::AfterExit);
         let shows_next_write = file_time::has_passed(listed.changed);
-        // A link changes the ctime, so a second try would take an unchanged file for a written one.
-        if has_ended && entry.state == State::Written as u32 && self.work.link(&path, copy).is_ok() {
-            self.describe(entry, &file, &FileMap::find(&file, listed.size))?;
-        } else {
-            if !has_ended {
-                self.expose_mapped_writes(&file);
-            }
-            let (stored, map) = self.copy(&path, &file, listed, copy)?;
+        if !(self.has_ended() && self.link_final(entry, &file, &copy, has_outside_links)?) {
+            let Some((stored, map)) = self.copy(path, &file, listed, &copy)? else { return Ok(Outcome::Changed) };
             self.describe(entry, &stored, &map)?;
             set_metadata(&stored, entry)?;
+            self.share(entry, &copy)?;
         }
         if !shows_next_write || Stamp::of(&file.metadata()?) != listed {
             entry.fingerprint.clear();
         }
-        self.share(entry, copy).map(|()| true)
+        Ok(Outcome::Stored)
     }
 
-    /// Returns the copy and its map. Fails if the file has changed by more than is tolerated.
-    fn copy(&self, path: &Path, file: &File, listed: Stamp, to: &Path) -> io::Result<(File, FileMap)> {
-        let has_ended = matches!(self.request.moment, Moment::AfterExit);
-        // A log still begins with what was listed.
-        let has_listed_content = |now: Stamp| {
-            has_ended || now == listed || now.size >= listed.size && self.before.has_grown(path, file, now)
-        };
-        let mut tries = 1;
-        loop {
-            let at_start = Stamp::of(&file.metadata()?);
-            let length = if has_listed_content(at_start) { listed.size } else { at_start.size };
-            let (copy, map) = write_file(file, &FileMap::find(file, length), to)?;
-            let at_end = Stamp::of(&file.metadata()?);
-            if has_listed_content(at_end) {
-                return Ok((copy, map));
-            }
-            if !self.tolerates(path, file, listed, Stamp { size: at_end.size.min(map.length()), ..at_end }) {
-                return Err(keeps_changing(&format!("{path:?}")));
-            }
-            if at_end == at_start {
-                return Ok((copy, map));
-            }
-            // A mix of two states is a corrupt database, so it is accepted only if the checkpoint cannot wait.
-            if tries == MAX_COPY_TRIES || map.data_bytes() > MAX_RECOPIED_BYTES {
-                let can_wait = self.request.moment.tolerance() != Tolerance::Anything;
-                return if can_wait { Err(keeps_changing(&format!("{path:?}"))) } else { Ok((copy, map)) };
-            }
-            fs::remove_file(to)?;
-            tries += 1;
+    /// Stores a file of an ended attempt as a hard link, of an equal stored file or of itself. Returns false if it has to
+    /// be copied.
+    fn link_final(
+        &self,
+        entry: &mut CatalogEntry,
+        file: &File,
+        copy: &Path,
+        has_outside_links: bool,
+    ) -> io::Result<bool> {
+        // A link changes the ctime, so a second try would take an unchanged file for a written one.
+        if entry.state != State::Written as u32 {
+            return Ok(false);
         }
+        self.describe(entry, file, &FileMap::find(file, entry.size))?;
+        // The other link may be that of an earlier pin.
+        Ok(self.pool.link(entry, copy) || !has_outside_links && self.work.link(as_path(&entry.path), copy).is_ok())
     }
 
-    /// Whether a file may be stored in another state than the listed one.
+    /// Returns the copy and its map, or `None` if the file has changed other than by appending.
+    fn copy(&mut self, path: &Path, file: &File, listed: Stamp, to: &Path) -> io::Result<Option<(File, FileMap)>> {
+        if self.has_ended() {
+            return write_file(file, &FileMap::find(file, listed.size), to).map(Some);
+        }
+        let at_start = Stamp::of(&file.metadata()?);
+        // A file that was replaced by renaming is whole in either state.
+        let is_replaced = at_start.inode != listed.inode && self.tolerates(path, file, listed, at_start);
+        let expected = if is_replaced { at_start } else { listed };
+        if !self.has_content(path, file, expected, listed)? {
+            return Ok(None);
+        }
+        self.expose_mapped_writes(file);
+        let copied = write_file(file, &FileMap::find(file, expected.size), to)?;
+        if self.has_content(path, file, expected, listed)? {
+            return Ok(Some(copied));
+        }
+        fs::remove_file(to).map(|()| None)
+    }
+
+    /// Whether the file still begins with what it had at `expected`. Fails if a periodic version has met a save.
+    fn has_content(&self, path: &Path, file: &File, expected: Stamp, listed: Stamp) -> io::Result<bool> {
+        let meta = file.metadata()?;
+        let now = Stamp::of(&meta);
+        // Losing its name to a successor changes only the ctime.
+        let is_unlinked = meta.nlink() == 0 && Stamp { changed: expected.changed, ..now } == expected;
+        if now == expected || is_unlinked || now.size > expected.size && self.before.has_grown(path, file, now) {
+            return Ok(true);
+        }
+        if matches!(self.request.moment, Moment::Quiet { .. }) && !self.tolerates(path, file, listed, now) {
+            return Err(keeps_changing(&format!("{path:?}")));
+        }
+        Ok(false)
+    }
+
+    /// Whether the change of a listed file is no sign of a save.
     fn tolerates(&self, path: &Path, file: &File, listed: Stamp, now: Stamp) -> bool {
         // The tolerance has admitted that this file does not hold still.
         let is_volatile = self.changes.include(path);
@@ -196,7 +273,7 @@ impl<'a> Writer<'a> {
 
     /// Fills in what the catalog says about the content. The hash shows on its way whether the file still begins with its
     /// previous version.
-    fn describe(&self, entry: &mut CatalogEntry, stored: &File, map: &FileMap) -> io::Result<()> {
+    pub fn describe(&self, entry: &mut CatalogEntry, stored: &File, map: &FileMap) -> io::Result<()> {
         let previous = self.previous.get(&entry.path);
         let digests = digests(stored, map, previous.map_or(0, |(size, _)| *size))?;
         (entry.size, entry.holes) = (map.length(), map.bounds());
