@@ -25,11 +25,6 @@ fn cached(cluster: &Cluster, node: &str) -> Vec<PathBuf> {
     entries.map(|entry| entry.path().join("content")).filter(|content| content.exists()).collect()
 }
 
-fn has_no_results(cluster: &Cluster, job: &str) -> bool {
-    let listing = cluster.ares(&["fetch", job, "--json"]).out;
-    !listing.contains("\"path\"")
-}
-
 #[test]
 fn readers_share_one_read_only_copy_until_its_job_is_removed() {
     const READ: &str = r#"set -e; [ "$(cat out/model/weights vocabulary)" = "$(printf 'w\nv')" ]
@@ -42,7 +37,7 @@ fn readers_share_one_read_only_copy_until_its_job_is_removed() {
     let options = ["--retries=0", &inputs[0], &inputs[1]];
     let readers = [(); 3].map(|()| cluster.submit(&options, READ));
     readers.iter().for_each(|reader| cluster.until_state(reader, "SUCCEEDED"));
-    assert!(has_no_results(&cluster, &readers[0]));
+    assert_eq!(cluster.json(&["fetch", &readers[0]]), serde_json::json!([]));
     if cached(&cluster, "n1").is_empty() {
         assert!(!rustix::process::geteuid().is_root() || !cluster.json(&["nodes"]).to_string().contains("pidns"));
         return skipped("mounts of read-only inputs: need namespaces");
