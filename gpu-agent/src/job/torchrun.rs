@@ -13,11 +13,12 @@ const LAUNCHERS: [&str; 3] = ["torchrun", "torch.distributed.run", "torch.distri
 const MAX_SCRIPT_BYTES: u64 = 1 << 18;
 const MAX_SCRIPTS: usize = 8;
 const ERROR_FILE_VARIABLE: &str = "TORCHELASTIC_ERROR_FILE";
-const ERROR_FILE_PREFIX: &str = "work/.ares-error-";
+/// In the work directory.
+pub(crate) const ERROR_FILE_PREFIX: &str = ".ares-error-";
 
 /// Where torchrun, or a function with torch's `@record`, writes the exception that ended a rank.
 pub fn error_file(attempt_dir: &Path, rank: u32) -> PathBuf {
-    attempt_dir.join(format!("{ERROR_FILE_PREFIX}{rank}.json"))
+    attempt_dir.join(format!("work/{ERROR_FILE_PREFIX}{rank}.json"))
 }
 
 /// Keeps the job's own value, unless that was inherited from the job that submitted it.

@@ -61,7 +61,7 @@ async fn a_service_template_is_authorized_and_redacted_like_a_job() {
     bob.create_service_token(new_token("model")).await.unwrap();
 
     let upload = v1::Upload { digest: "0".repeat(64), ..Default::default() };
-    let input = v1::JobInput { job_id: site.job_id, path: "out".into(), task: None };
+    let input = v1::JobInput { job_id: site.job_id, path: "out".into(), ..Default::default() };
     for (request, expected) in [
         (deployment("model", |body| body.argv.clear()), "INVALID_ARGUMENT"),
         (deployment("model", |body| body.ready.clear()), "INVALID_SPEC"),

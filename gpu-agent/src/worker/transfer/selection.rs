@@ -96,6 +96,8 @@ pub(super) fn is_disposable(dir: &OwnedFd, path: &Path, persistent: Option<&Path
 /// Whether this is one of Ares's own entries.
 pub(in crate::worker) fn is_reserved(path: &Path) -> bool {
     [SCRATCH_DIR, index::FILE, job_runtime::steps::step_counter::DIR].iter().any(|name| path.as_os_str() == *name)
+        // A retry would take the last attempt's error for its own.
+        || path.as_os_str().as_encoded_bytes().starts_with(crate::job::torchrun::ERROR_FILE_PREFIX.as_bytes())
 }
 
 #[derive(Clone, PartialEq, Eq)]

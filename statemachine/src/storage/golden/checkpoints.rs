@@ -32,6 +32,7 @@ pub(super) fn report() -> Command {
         failures: vec![(ID, 0, "full".into())],
         suspects: vec![(ID, 1)],
         has_expired: false,
+        blocks_restart: Vec::new(),
     };
     Command::ReportCheckpoints { node: NodeId(5), reports: vec![report] }
 }
@@ -104,6 +105,9 @@ pub(super) fn records(golden: &mut Golden) {
         allowed_nodes: None,
         persist: String::new(),
         uncopied: Default::default(),
+        pin: None,
+        is_unsaved: false,
+        keeps_one_copy: false,
     };
     golden.record("checkpoint_set.uncopied", &CheckpointSet { uncopied: [NodeId(2)].into(), ..set.clone() });
     golden.record("checkpoint_set", &set);
