@@ -67,6 +67,7 @@ fn prune(work: &WorkDir, dir: &Path) -> io::Result<()> {
             && let Ok(file) = work.resolve(&path)
             && let Ok(Some(meta)) = work.follow(&file)
             && manifest.is_unchanged(&file, &meta)
+            && !manifest.is_mount_point(&file)
         {
             let temporary = root.join(DELETING);
             fs::hard_link(root.join(file), &temporary)?;

@@ -745,7 +745,7 @@ impl Core {
         let restores = lease.restores_snapshot || lease.restores_directory;
         if known.is_none() && (!body.image.is_empty() || part::is_staged(&body) || restores) {
             self.parts.insert(token, Part::new(lease, RankState::Preparing));
-            actions.push(Action::Contain { token, body: Box::new(body), restores });
+            actions.push(Action::Contain { token, node_rank: lease.node_rank, body: Box::new(body), restores });
             return None;
         }
         let root = known.and_then(|part| part.root.clone());

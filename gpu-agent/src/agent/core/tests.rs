@@ -150,7 +150,8 @@ fn an_attempt_with_an_image_starts_once_its_container_is_created() {
         let mut core = core();
         core.step(desired(5, vec![lease(7)]), 1_000);
         let actions = core.step(Event::Bodies(vec![of_image.clone()]), 1_000);
-        assert_eq!(actions, vec![Action::Contain { token: 7, body: Box::new(of_image.clone()), restores: false }]);
+        let body = Box::new(of_image.clone());
+        assert_eq!(actions, vec![Action::Contain { token: 7, node_rank: 0, body, restores: false }]);
         core
     };
     let mut core = contained();
