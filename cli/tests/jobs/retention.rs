@@ -49,7 +49,7 @@ fn the_cluster_inherits_the_longest_retention_of_its_agents_until_one_is_set() {
 
 #[test]
 fn the_job_that_fills_a_disk_is_held_and_the_others_go_on() {
-    const FILL: &str = "[ $ARES_ATTEMPT = 1 ] || exec test -e model; echo 1 >model; cat /dev/zero >scratch; sleep 600";
+    const FILL: &str = "[ $ARES_ATTEMPT = 1 ] || exit 0; cat /dev/zero >scratch; sleep 600";
     let mut cluster = Cluster::start();
     if !agent_on_small_disk(&mut cluster, "n1", "60M") {
         return skipped("the_job_that_fills_a_disk_is_held_and_the_others_go_on: needs root and mount namespaces");
@@ -60,12 +60,12 @@ fn the_job_that_fills_a_disk_is_held_and_the_others_go_on() {
     cluster.until("the filler is held", |cluster| cluster.job(&filler).reason_code == "HELD");
     let held = cluster.job(&filler);
     assert_eq!((held.attempt, held.retries_used), (1, 0));
-    assert!(held.reason.contains(&format!("ares rm {filler} PATH")), "{}", held.reason);
+    assert!(held.reason.contains(&format!("ares rm {filler}")), "{}", held.reason);
 
     cluster.until("the node names it", |cluster| {
         cluster.json(&["nodes", "n1"])[0]["reason"].as_str().is_some_and(|it| it.ends_with(&format!("rm {filler}")))
     });
-    cluster.ares(&["rm", &filler, "scratch"]).ok();
+    cluster.ares(&["rm", &filler]).ok();
     cluster.ares(&["release", &filler]).ok();
     cluster.until_state(&filler, "SUCCEEDED");
     assert_eq!(cluster.job(&bystander).attempt, 1);

@@ -54,7 +54,11 @@ fn controls_for_filler(state: &State, report: &v1::ReportHealthRequest) -> Optio
     if job.service().is_some() || job.origin().is_some() {
         return Some(vec![requeue]);
     }
-    let advice = format!("{cause}. Delete files with ares rm {id} PATH, then run ares release {id}");
+    // A stored version cannot change, so it keeps the bytes of a removed path.
+    let advice = format!(
+        "{cause}. ares rm {id} frees the space; ares rm {id} PATH only leaves PATH out of its next attempt. Then run \
+         ares release {id}"
+    );
     // The hold comes first, or the job could start again between the two.
     Some(vec![control(JobAction::Hold, advice), requeue])
 }
