@@ -152,7 +152,7 @@ def test_a_sweep_is_read_with_the_reruns_of_its_failed_tasks(cluster: Cluster, t
     script = (
         f"[ $ARES_TASK_INDEX = 4 ] || [ -e {tmp_path}/fixed ] || exit 1; echo \"{{'i': $ARES_TASK_INDEX}}\" | tee m"
     )
-    sweep = cluster.submit(["sh", "-c", script], array=range(4, 6), retries=0)
+    sweep = cluster.submit(["sh", "-c", script], array=range(4, 6), retries=0, persist=False)
     assert sweep.wait(SOON)["result"]["outcome"] == "FAILED"
     with pytest.raises(Refused, match="resume"):
         sweep.resubmit(failed=True, resume=True)
