@@ -81,6 +81,7 @@ fn a_child_gets_the_upload_and_the_present_final_or_named_files_of_its_parent() 
         submit --after "afterok:$ARES_JOB_ID" -- cat code out/model
         submit --input "$ARES_JOB_ID@now:out/model" -- sh -c 'cat code out/model; ls out'
         submit --chdir out -- sh -c 'cat ../code model; echo child >model'
+        (root=$PWD; cd /; submit -- sh -c "cd $root && cat code")
         echo final >out/model"#;
     let cluster = one_node();
     let parent = submit_parent(&cluster, PARENT);
@@ -92,7 +93,7 @@ fn a_child_gets_the_upload_and_the_present_final_or_named_files_of_its_parent() 
     cluster.ares(&["rm", &parent]).code(5);
 
     let outputs: Vec<String> = children.iter().rev().map(|child| release_and_read(&cluster, child)).collect();
-    assert_eq!(outputs, ["code\nearly\n", "code\nearly\nmodel\n", "code\nfinal\n", "code\nearly\n"]);
+    assert_eq!(outputs, ["code\n", "code\nearly\n", "code\nearly\nmodel\n", "code\nfinal\n", "code\nearly\n"]);
     let again = cluster.ares(&["resubmit", children[0], "--name=again"]).ok();
     assert_eq!(output_of(&cluster, again.out.trim()), "code\nearly\n");
     cluster.ares(&["rm", &parent]).ok();

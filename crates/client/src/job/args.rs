@@ -193,6 +193,9 @@ impl JobArgs {
             Some(_) => return Ok(None),
         };
         let (start, _) = directory::resolve(&self.request.chdir, &self.request.command, rule)?;
+        if start.is_empty() && rule.or(settings::start()?).is_none() {
+            return Ok(child::parent_named_by(&self.request.command, global));
+        }
         Ok(child::parent_at(&start, global))
     }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use api_model::request::ParentJob;
-use job_runtime::work_mount::in_own_dir;
+use job_runtime::work_mount::{in_own_dir, own_dir};
 use proto::v1;
 
 use super::environment::VIRTUAL_ENV_ROOTS;
@@ -19,6 +19,16 @@ pub(super) fn parent_at(path: &str, global: &Global) -> Option<ParentJob> {
     let job = enclosing_job(global)?;
     let own = in_own_dir(&std::path::absolute(path).ok()?)?;
     Some(ParentJob { job, root: own.root.to_str()?.to_owned(), directory: own.relative.to_str()?.to_owned() })
+}
+
+/// The same if the command has an absolute path in that directory, although none below the current one.
+pub(super) fn parent_named_by(command: &[String], global: &Global) -> Option<ParentJob> {
+    let root = own_dir()?;
+    let root = root.to_str()?;
+    if !command.iter().any(|word| word.contains(root)) {
+        return None;
+    }
+    parent_at(".", global).or_else(|| parent_at(root, global))
 }
 
 /// Programs that submit through Slurm read their jobs' results in place, and would find old files without an error.
