@@ -17,8 +17,8 @@ use crate::auth::authenticate::Person;
 use crate::files::captures::{self, Origin};
 use crate::files::versions::persist::may_have_written;
 
-/// Well within a client's timeout.
-const CAPTURE_WAIT: Duration = Duration::from_secs(2);
+/// After two seconds, a client warns that the replica does not respond.
+const CAPTURE_WAIT: Duration = Duration::from_secs(1);
 
 impl Api {
     pub(super) async fn pin_job_files(

@@ -28,7 +28,7 @@ const MAX_PLACES: usize = 64;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// For one call of `AwaitRemoval`.
-const CONFIRMATION_WAIT: Duration = Duration::from_secs(2);
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 const MIN_CONFIRMATION_POLL: Duration = Duration::from_millis(10);
 
 /// An attempt's work directory on a node, or a stored shard there.
