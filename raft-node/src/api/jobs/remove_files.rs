@@ -9,7 +9,6 @@ use futures::future::join_all;
 use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{error, reason, v1};
 use statemachine::command::{Command, RemoveFiles};
-use statemachine::jobs::MAX_ATTEMPT_ROWS;
 use statemachine::record::{Job, Role};
 use statemachine::{JobId, NodeId, State, Token};
 use tonic::{Code, Status};
@@ -44,19 +43,15 @@ struct Places {
     known: Vec<Place>,
     /// There are more than were looked up.
     has_more: bool,
-    /// A job no longer lists its first attempts.
-    has_unlisted: bool,
     /// An attempt ran in a partner cluster.
     has_remote: bool,
 }
 
 impl Places {
-    /// The nodes that may have the files. If not all are known, any reachable node may.
+    /// The nodes that may have the files. Any reachable one may, in its cache of read-only inputs.
     fn node_names(&self, state: &State) -> Vec<String> {
         let mut nodes: BTreeSet<NodeId> = self.known.iter().map(|place| place.node).collect();
-        if self.has_more || self.has_unlisted {
-            nodes.extend(state.nodes.iter().map(|(id, _)| *id).filter(|id| state.serves_checkpoints(*id)));
-        }
+        nodes.extend(state.nodes.iter().map(|(id, _)| *id).filter(|id| state.serves_checkpoints(*id)));
         nodes.into_iter().map(|id| state.node_name(id).to_owned()).collect()
     }
 }
@@ -146,7 +141,6 @@ impl Api {
         let mut jobs = remove.jobs.iter().flat_map(|(first, last)| (first.0..=last.0).map(JobId));
         for job in jobs.by_ref().take(MAX_PLACES) {
             let attempts = self.task_record(state, job)?.map(|task| task.attempts).unwrap_or_default();
-            places.has_unlisted |= attempts.len() >= MAX_ATTEMPT_ROWS;
             for attempt in &attempts {
                 places.has_remote |= attempt.nodes.is_empty();
                 let directory = |node: &NodeId| Place { node: *node, token: attempt.token, shard: None };
