@@ -97,7 +97,7 @@ pub struct Options {
     pub hold: Option<ContainmentChoice>,
     /// Ports to choose MASTER_PORT from.
     pub ports: RangeInclusive<u16>,
-    /// How long the output and the directory of an ended attempt stay, unless the disk is short.
+    /// How long the output and the directory of an ended attempt stay, until the cluster has a retention.
     pub keep_output: Duration,
     /// Bytes of a rank's output that are kept whole; beyond them only the beginning and the end stay. 0 = all, `None` =
     /// a share of the disk's free space ([`DiskSpace::share`](crate::sys::disk_space::DiskSpace::share)).

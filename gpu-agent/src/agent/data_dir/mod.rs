@@ -4,6 +4,7 @@
 pub mod attempts;
 pub mod copy_detection;
 pub mod disk_gc;
+mod disk_users;
 pub mod fence;
 mod file_id;
 pub mod gpu_history;
@@ -11,7 +12,8 @@ pub mod io_watchdog;
 mod job_files;
 pub(super) mod lease_extensions;
 pub(super) mod owner_stamp;
-mod pinned_work;
+pub(super) mod path_support;
+pub(super) mod pinned_work;
 pub(super) mod pins;
 pub(super) mod results;
 pub mod retention;

@@ -31,6 +31,7 @@ use crate::agent::data_dir::disk_gc::{DiskGc, DiskStatus};
 use crate::agent::data_dir::fence::{Fence, FenceStatus};
 use crate::agent::data_dir::io_watchdog::{IoRuntime, IoWatchdog};
 use crate::agent::data_dir::owner_stamp::{self, OwnerStamp};
+use crate::agent::data_dir::path_support::PathSupport;
 use crate::agent::data_dir::pins::Pins;
 use crate::agent::data_dir::retention::ClockStability;
 use crate::agent::data_dir::trash::Trash;
@@ -147,11 +148,11 @@ impl Agent {
         machine: NodeSetup,
     ) -> Result<(Self, WorkerResources), Error> {
         let DataDir { identity, joined, admission, boot, mut fence, found, attempts } = directory;
-        let mount_problem = crate::shim::isolation::work_mount::prepare(&machine.containment).err();
-        if let Some(problem) = &mount_problem {
-            tracing::info!("{problem}, so the path of a persistent directory changes when its job is resubmitted");
+        let paths = PathSupport::probe(attempts.root(), &machine.containment);
+        if let Some(problem) = paths.run_problem() {
+            tracing::info!("{problem}, so the path of a job's directory differs between agents with different --dir");
         }
-        let attempts = attempts.with_mount_problem(mount_problem.as_deref());
+        let attempts = attempts.with_path_support(paths);
         let renewal = CertRenewal::new(&options)?;
         let (tls, key) = admission.map(|admission| (admission.tls, admission.key)).unzip();
         let cluster = Arc::new(Mutex::new(joined.cluster.clone()));
@@ -191,7 +192,7 @@ impl Agent {
         );
         let trees = Trees::new(attempts.clone(), client.clone(), accounts.clone(), lane.handle.clone());
         let managed = Checkpoints::start(
-            (&identity.dir, &boot, options.keep_output),
+            (&identity.dir, &boot),
             &facts,
             attempts.clone(),
             trees.clone(),
@@ -395,8 +396,10 @@ impl Agent {
             membership: self.identity.membership.clone(),
             failed: self.senders.failures.clone(),
         };
-        let (pins, checkpoints) = (Pins::new(self.client.clone()), self.checkpoints.managed.clone());
-        in_thread("caretaker", move || caretaker.run(over, pins, checkpoints))?;
+        let pins = Pins::new(self.client.clone(), options);
+        let checkpoints = self.checkpoints.managed.clone();
+        let uploads = self.uploads.clone();
+        in_thread("caretaker", move || caretaker.run(over, pins, checkpoints, uploads))?;
         in_thread("launcher", move || launcher.run(queue))
     }
 

@@ -247,14 +247,14 @@ pub fn missing(attempts: &Attempts, token: u64) -> Status {
 /// The message for output that was removed.
 fn removed(at_ms: u64, why: RemovalReason) -> String {
     let why = match why {
-        RemovalReason::Age => "it exceeded the node's retention period (ares agent --keep-output)",
+        RemovalReason::Age => "it exceeded the retention period (ares policy set --keep-files)",
         RemovalReason::Disk => "the node was low on disk space, and it was the oldest",
     };
     format!("the output was removed on {}: {why}", format_minute(at_ms))
 }
 
 /// A time for display, to the minute.
-pub fn format_minute(at_ms: u64) -> String {
+fn format_minute(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
     format!("{} UTC", at.strftime("%Y-%m-%d at %H:%M"))
 }
