@@ -230,12 +230,13 @@ impl Core {
         self.copies.is_empty() && self.requests.is_empty() && self.directories.is_empty()
     }
 
-    /// Whether an operation is still using or making a copy that is no longer wanted.
+    /// Whether an operation is still reading or pulling a copy that is no longer wanted. A capture does not count: it may
+    /// wait minutes for disk space, and its result is then discarded.
     pub fn has_pending_deletions(&self) -> bool {
-        let is_wanted = |key| {
-            self.copies.contains_key(key) || self.assignments.contains_key(key) || self.requests.contains_key(key)
-        };
-        !self.running.keys().all(is_wanted)
+        self.running.iter().any(|(key, operation)| {
+            let is_wanted = self.copies.contains_key(key) || self.assignments.contains_key(key);
+            !is_wanted && !matches!(operation, Operation::Capture { .. })
+        })
     }
 
     /// Reports this work directory until the leader has decided about its checkpoint files.

@@ -191,12 +191,12 @@ impl Directories {
         self.attempts.path_to_capture(token).is_some() && !self.is_brief(token)
     }
 
-    /// As [`Attempts::seal`], but a brief attempt no longer awaits its capture. Call this with the [`Self::lock`].
-    pub async fn seal(&self, token: u64) -> io::Result<()> {
-        if block_in_place(|| self.attempts.path_to_capture(token).is_some() && self.is_brief(token)) {
-            block_in_place(|| self.attempts.end_capture(token))?;
+    /// Call this with the [`Self::lock`], before the ended attempt is sealed.
+    pub fn end_capture_if_brief(&self, token: u64) -> io::Result<()> {
+        if self.attempts.path_to_capture(token).is_some() && self.is_brief(token) {
+            self.attempts.end_capture(token)?;
         }
-        self.attempts.seal(token).await
+        Ok(())
     }
 
     /// Reduces the work directory to its results, which was put off for the capture after the attempt's exit.

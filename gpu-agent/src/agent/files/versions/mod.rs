@@ -95,12 +95,11 @@ impl Checkpoints {
     pub async fn seal(&self, token: u64) -> io::Result<()> {
         let directories = &self.store.directories;
         let _lock = directories.lock(token).await;
-        if block_in_place(|| directories.stays_for_capture(token))
-            && let Err(error) = block_in_place(|| self.track_until_captured(token))
-        {
+        let decide = || directories.end_capture_if_brief(token).and_then(|()| self.track_until_captured(token));
+        if let Err(error) = block_in_place(decide) {
             tracing::warn!(token, %error, "failed to track the directory of an attempt");
         }
-        directories.seal(token).await
+        self.attempts.seal(token).await
     }
 
     /// As in `Consumption.left_files`.

@@ -199,8 +199,9 @@ impl Store {
             return Ok(None);
         }
         let lock = self.directories.lock(token).await;
+        block_in_place(|| self.directories.end_capture_if_brief(token))?;
         // The capture leaves out what a seal deletes, and reports a directory that is gone.
-        if let Err(error) = self.directories.seal(token).await {
+        if let Err(error) = self.attempts.seal(token).await {
             tracing::debug!(token, %error, "failed to seal a directory before its capture");
         }
         Ok(lock)
