@@ -29,10 +29,15 @@ enum Progress {
 #[derive(Clone, Default)]
 pub struct Drains(Table<NodeId, Progress>);
 
+pub fn is_out_by_operator(state: &State, id: NodeId) -> bool {
+    state.nodes.get(&id).is_some_and(|node| node.value.admin.cause() == Some(OutCause::Operator))
+}
+
 /// Whether an operator has drained the node, and its jobs have ended.
 pub fn is_drained(state: &State, id: NodeId) -> bool {
-    state.nodes.get(&id).is_some_and(|node| node.value.admin.cause() == Some(OutCause::Operator))
-        && state.allocs.get(&id).is_none_or(|alloc| alloc.leases.is_empty())
+    // A gang's files on this node become results only when its other nodes have ended too.
+    let has_part = || state.leases.iter().any(|(_, lease)| lease.value.parts.iter().any(|part| part.node == id));
+    is_out_by_operator(state, id) && state.allocs.get(&id).is_none_or(|alloc| alloc.leases.is_empty()) && !has_part()
 }
 
 /// Whether the node's results could be moved.

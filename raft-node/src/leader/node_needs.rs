@@ -11,7 +11,7 @@ use statemachine::collections::table::Table;
 use statemachine::record::{CheckpointSet, CheckpointVersion, Part, PartState, Shard};
 use statemachine::{JobId, NodeId, State, Token};
 
-use crate::files::drains::{Drains, can_move_results, is_drained};
+use crate::files::drains::{Drains, can_move_results, is_drained, is_out_by_operator};
 use crate::files::inputs::{InputCopies, InputNeed};
 use crate::files::versions::placement::{is_in_service, next_target, stalled_shard};
 
@@ -137,8 +137,8 @@ impl<'a> Survey<'a> {
         if is_idle && self.inventory.results_of(node).is_syncing {
             needs.push(Need::new(Kind::UnsyncedResults, JobId(0)));
         }
-        if is_idle && is_drained(self.state, node) && self.inventory.has_unmoved_results(self.state, node) {
-            needs.push(Need { delays_shutdown: true, ..Need::new(Kind::Results, JobId(0)) });
+        if is_idle && is_out_by_operator(self.state, node) && self.inventory.has_unmoved_results(self.state, node) {
+            needs.push(Need { delays_shutdown: is_drained(self.state, node), ..Need::new(Kind::Results, JobId(0)) });
         }
         needs
     }

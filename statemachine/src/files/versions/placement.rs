@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::COPIES;
 use crate::id::{JobId, NodeId};
-use crate::record::{CheckpointSet, Job, NodeFilter, Shard, VersionId};
+use crate::record::{CheckpointSet, Job, NodeAdmin, NodeFilter, Shard, VersionId};
 use crate::state::State;
 
 /// The leader's decision about the copies of one shard.
@@ -62,10 +62,12 @@ impl State {
     }
 
     /// Whether the node has shards of these files, no unfinished job needs them, and another reachable node has each.
+    /// That node must be in service, since a drained one may be switched off on account of this copy.
     pub fn is_second_copy(&self, key: JobId, set: &CheckpointSet, node: NodeId) -> bool {
         let [version] = set.versions.as_slice() else { return false };
         let mut held = version.shards.iter().filter(|shard| shard.holders.contains(&node)).peekable();
-        let is_other = |holder: &NodeId| *holder != node && self.serves_checkpoints(*holder);
+        let is_in_service = |id: &NodeId| self.nodes.get(id).is_some_and(|it| it.value.admin == NodeAdmin::Ready);
+        let is_other = |holder: &NodeId| *holder != node && self.serves_checkpoints(*holder) && is_in_service(holder);
         // The holders in a backup may be wrong.
         let is_settled = version.was_durable && !version.is_recovered;
         is_settled
