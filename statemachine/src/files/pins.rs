@@ -67,8 +67,12 @@ impl State {
     pub(super) fn age_pin(&self, key: JobId, pin: Pin, set: &mut CheckpointSet) -> bool {
         let now_ms = self.meta.clock_ms;
         if pin.is_final && !set.versions.is_empty() {
-            let ended_ms = *set.ended_ms.get_or_insert(now_ms);
-            return now_ms.saturating_sub(ended_ms) >= self.files_keep_ms() && !self.is_pinned_input(pin.job);
+            let ended_ms = set.ended_ms.get_or_insert(now_ms);
+            // As with a job's own versions, a data set must not expire between two readers.
+            if now_ms.saturating_sub(*ended_ms) >= HOUR_MS && self.is_pinned_input(pin.job) {
+                *ended_ms = now_ms;
+            }
+            return now_ms.saturating_sub(*ended_ms) >= self.files_keep_ms();
         }
         if set.pending_exit().is_some() || self.has_pin_reader(pin.job, key) {
             set.ended_ms = None;
