@@ -4,6 +4,7 @@
 
 mod accounting;
 mod budgets;
+mod files;
 mod generators;
 mod idle;
 mod node_history;
@@ -79,6 +80,12 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             }
             if kind % 2 == 0 && state.meta.level >= 7 {
                 submit.body.container.image = "debian".into();
+            }
+            if terms % 3 == 1 && state.meta.level >= 7 {
+                submit.body.persist = ".".into();
+                submit.body.persists_by_default = terms % 2 == 0;
+                let first = if kind % 4 == 0 { pick(&jobs, *terms).unwrap_or(JobId(0)) } else { JobId(0) };
+                submit.body.run = Some(Run { first, ..Run::default() });
             }
             submit.body.upload = state
                 .uploads
@@ -372,6 +379,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             Command::PinImage { token: pick(&tokens, *nth)?, pin: Box::new(pin) }
         }
         Op::RemoveFiles { what, pick } => removals::command(state, *what, *pick)?,
+        Op::Files { what, pick } => files::command(state, *what, *pick)?,
         Op::Checkpoint { pick: nth, twist } => {
             let token = if *twist == 0 { Token(u64::from(*nth)) } else { pick(&tokens, *nth)? };
             Command::Checkpoint { token, path: "c".repeat(usize::from(*twist) * 5), step: 1 }
@@ -628,6 +636,7 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
     let (mut forgotten, mut acts, mut shared) = ([0; 3], 0, 0);
     let (mut reclaimed, mut failed_instances) = (0, 0);
     let (mut moved, mut resized) = (0, 0);
+    let mut released_copies = 0;
     let mut missing: Vec<String> = Vec::new();
     // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
     for played in 0..4_000 {
@@ -646,6 +655,8 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
         forgotten[0] += usize::from(meta.next_gpu_type) - 1 - types;
         forgotten[1] += meta.next_tenant as usize - world.state.tenants.len();
         forgotten[2] += meta.next_node as usize - 1 - nodes;
+        let pins = world.state.checkpoints.iter().filter(|(_, set)| set.pin.is_some());
+        released_copies += pins.filter(|(_, set)| set.keeps_one_copy).count();
         acts += world.state.last_audit_number();
         checkpoints += world.state.tasks.iter().filter(|(_, task)| task.value.checkpoint.is_some()).count();
         let failures = world.state.services.iter().filter_map(|(_, service)| service.failure.as_ref()?.job);
@@ -719,6 +730,7 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
             ("a failed instance of a service", failed_instances),
             ("a job moved to a tenant", moved),
             ("a resized reservation", resized),
+            ("a pin that gave up its second copy", released_copies),
             ("room made", preempted),
             ("two leases on one GPU", shared),
             ("four checkpoints", checkpoints / 4),

@@ -389,7 +389,7 @@ fn record_encodings_match_the_golden_file() {
     }
     golden.record("body.batch_signal", &Body { batch_signal: true, ..body() });
     golden.record("body.auto_rank_variables", &Body { auto_rank_variables: true, ..body() });
-    let input = crate::spec::JobInput { job: crate::JobId(17), path: "out".into(), task: None };
+    let input = crate::spec::JobInput { job: crate::JobId(17), path: "out".into(), ..Default::default() };
     golden.record("body.inputs", &Body { inputs: vec![input.clone()], ..body() });
     let task = Some(crate::spec::InputTask { array: crate::JobId(15), index: 300, awaited: crate::JobId(15) });
     let inputs = vec![input.clone(), crate::spec::JobInput { task, ..input }];

@@ -141,7 +141,7 @@ pub fn some_consumption(fate: u8) -> Consumption {
                 oom_killed: fate.is_multiple_of(2).then_some(0),
                 run_ms: u64::from(fate % 4) * 500,
                 gpu_overrun_mib: 0,
-                left_files: false,
+                left_files: fate > 192,
                 system_cpu_ms: 0,
                 evidence: [Finding::Gpu, Finding::Network, Finding::DiskFull]
                     .get(usize::from(fate % 7))
@@ -182,7 +182,8 @@ pub fn registration(
     let mut register = new_node(&format!("n{n}"), n + 1, gpus);
     register.boot_id = [boot; 16];
     if fate % 8 != 7 {
-        register.version = if fate % 8 == 6 { "0.3.0" } else { "0.4.0" }.into();
+        register.version =
+            if fate % 8 == 6 { "0.3.0" } else { ["0.4.0", "0.7.0", "0.7.0"][usize::from(fate % 3)] }.into();
     }
     register.fence_new = fence_new;
     // Two of three nodes stand in one rack, until one is carried away.

@@ -127,6 +127,10 @@ pub enum Op {
         what: u8,
         pick: u8,
     },
+    Files {
+        what: u8,
+        pick: u8,
+    },
     Checkpoint {
         pick: u8,
         twist: u8,
@@ -215,6 +219,7 @@ pub fn ops() -> impl Strategy<Value = Vec<Op>> {
         8 => (0..24u8, any::<u8>()).prop_map(|(what, pick)| Op::Idle { what, pick }),
         4 => (0..12u8, any::<u8>()).prop_map(|(what, pick)| Op::Service { what, pick }),
         3 => (any::<u8>(), any::<u8>()).prop_map(|(what, pick)| Op::RemoveFiles { what, pick }),
+        10 => (any::<u8>(), any::<u8>()).prop_map(|(what, pick)| Op::Files { what, pick }),
         2 => (any::<u8>(), 0..4u8).prop_map(|(pick, version)| Op::PinImage { pick, version }),
         1 => Just(Op::Open),
         1 => (0..6u8).prop_map(|session| Op::End { session }),

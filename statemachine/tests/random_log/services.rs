@@ -43,7 +43,7 @@ fn deploy(state: &State, nth: u8) -> Command {
     let stored = state.uploads.get(&StoredUpload::key("ada", &(nth % 2).to_string())).filter(|it| it.is_durable);
     deploy.template.body.upload = stored.map(|it| Upload { digest: it.digest.clone(), ..Upload::default() }.into());
     if let Some(job) = pick(&Vec::from_iter(state.jobs.iter().map(|(id, _)| *id)), nth).filter(|_| nth % 4 == 3) {
-        deploy.template.body.inputs = vec![JobInput { job, path: "out".into(), task: None }];
+        deploy.template.body.inputs = vec![JobInput { job, path: "out".into(), ..Default::default() }];
         deploy.template.spec.terms.get_or_insert_default().after = vec![After { kind: AfterKind::Any, job }];
     }
     Command::DeployService(deploy.into())

@@ -86,7 +86,7 @@ fn read_a_failed_jobs_files() {
     let (mut world, _) = cluster(Settings::default());
     let source = world.submit(one_gpu());
     let mut reader = one_gpu();
-    reader.body.inputs = vec![JobInput { job: source, path: "out".into(), task: None }];
+    reader.body.inputs = vec![JobInput { job: source, path: "out".into(), ..Default::default() }];
     reader.spec.terms.get_or_insert_default().after = vec![After { kind: AfterKind::Any, job: source }];
     world.run(Command::SubmitJob(Box::new(reader)));
 }

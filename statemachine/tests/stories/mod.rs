@@ -11,6 +11,7 @@ mod control;
 mod deduplication;
 mod devices;
 mod fault_attribution;
+mod files;
 mod gang_layout;
 mod gangs;
 mod gpu_drain;

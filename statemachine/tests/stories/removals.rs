@@ -37,7 +37,7 @@ fn finished(world: &mut World, code: i32) -> JobId {
 }
 
 fn read(job: &mut SubmitJob, source: JobId, kind: Option<AfterKind>, level: u16) {
-    job.body.inputs = vec![JobInput { job: source, path: "out".into(), task: None }];
+    job.body.inputs = vec![JobInput { job: source, path: "out".into(), ..Default::default() }];
     job.spec.terms.get_or_insert_default().after.extend(kind.map(|kind| After { kind, job: source }));
     job.spec.await_inputs(&job.body.inputs, level);
 }

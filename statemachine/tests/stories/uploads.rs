@@ -74,7 +74,7 @@ fn an_input_is_pinned_until_its_last_reader_ends() {
     let mut world = World::new();
     let [source, first, second] = [0, 1, 2].map(|offset| statemachine::JobId(world.state.meta.next_job + offset));
     let mut reader = one_gpu();
-    reader.body.inputs = vec![statemachine::spec::JobInput { job: source, path: "out".into(), task: None }];
+    reader.body.inputs = vec![statemachine::spec::JobInput { job: source, path: "out".into(), ..Default::default() }];
     reader.spec.await_inputs(&reader.body.inputs, statemachine::LEVEL);
     for job in [one_gpu(), reader.clone(), reader] {
         world.run_as("ann", None, Command::SubmitJob(job.into()));
