@@ -7,8 +7,10 @@ use jepsen_style_tests::shrink;
 use jepsen_style_tests::sim;
 use jepsen_style_tests::sim::audit::versions::SHORT_OUTAGES;
 use jepsen_style_tests::sim::coverage::{
-    BUSY_DRAIN, CLIENT_STARTED, COLD_START, DIRECTORY_RESTORED, GPU_SHARED, GRACE_CUT, KEY_REFUSED, NAME_FREED,
-    NAME_KEPT, PARTIAL_REPORT, ROLE_GAINED, ROLE_LOST, ROTATED, VERSION_RESTORED,
+    BRIEF_UNRECORDED, BUSY_DRAIN, CHILD_STARTED, CLIENT_STARTED, COLD_START, DEFAULT_RESTORED, DIRECTORY_RESTORED,
+    ENDED_PINNED, GPU_SHARED, GRACE_CUT, INPUT_CAPTURED, KEY_REFUSED, NAME_FREED, NAME_KEPT, PARTIAL_REPORT,
+    RESULTS_MOVED, ROLE_GAINED, ROLE_LOST, ROTATED, RUN_CONTINUED, RUN_REFUSED, RUNNING_PINNED, SECOND_COPY_DELETED,
+    UNSAVED_RELEASED, VERSION_RESTORED,
 };
 use jepsen_style_tests::sim::faults::maintenance::ORDERLY;
 use jepsen_style_tests::sim::features::Feature;
@@ -84,6 +86,38 @@ fn planned_maintenance_loses_no_job_files() {
         assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
         assert!(report.sometimes.0.contains_key(DIRECTORY_RESTORED), "seed {seed}");
     }
+}
+
+/// Runs seeds under these kinds of fault, until they have reached all of these conditions.
+fn reach(features: &[Feature], kinds: &[&str], conditions: &[&str]) {
+    let kinds: Vec<String> = kinds.iter().map(|kind| (*kind).to_owned()).collect();
+    let mut missing = conditions.to_vec();
+    // `ARES_TEST_SEEDS` goes on after that, since a campaign's seeds rarely have only such faults.
+    let least: u64 = std::env::var("ARES_TEST_SEEDS").map_or(0, |seeds| seeds.parse().expect("a number"));
+    for seed in 1..=least.max(10) {
+        let setup = Setup::with_features(seed, Some(60), features.iter().copied().collect());
+        let report = sim::run(&setup, &sim::faults_of(&setup, &kinds), false);
+        assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
+        missing.retain(|what| !report.sometimes.0.contains_key(*what));
+        if missing.is_empty() && seed >= least {
+            return;
+        }
+    }
+    panic!("never reached: {missing:?}");
+}
+
+#[test]
+fn planned_maintenance_loses_no_results_and_no_pins() {
+    let features = [Feature::DefaultPersist, Feature::Pins, Feature::Resubmissions, Feature::Inputs];
+    let moves = [RESULTS_MOVED, BRIEF_UNRECORDED, DEFAULT_RESTORED, INPUT_CAPTURED];
+    let follow_ups = [RUNNING_PINNED, ENDED_PINNED, CHILD_STARTED, RUN_CONTINUED, RUN_REFUSED];
+    reach(&features, &ORDERLY, &[&moves[..], &follow_ups].concat());
+}
+
+#[test]
+fn full_disks_take_no_last_copy_and_hold_unsaved_jobs() {
+    let features = [Feature::Persist, Feature::DefaultPersist, Feature::Pins];
+    reach(&features, &["small_disk", "retire", "drain"], &[SECOND_COPY_DELETED, UNSAVED_RELEASED]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ pub const COVERED_COMMANDS: &str = "
     SetTenant RemoveTenant SetPriority RemovePriority SetPolicy SetLicense CreateReservation EndReservation SetPerson
     SetPartition OpenSession EndSession Acquire Unlock ReportCheckpoints ReconcileCheckpoints PlaceCopies
     DeployService RollbackService ScaleService RemoveService Member SetReservation HoldRestore ConfirmRestore
-    RemoveFiles";
+    RemoveFiles CaptureFiles ReleaseCopies";
 
 /// The name of its variant.
 pub fn condition_of(command: &Command) -> String {
@@ -47,7 +47,8 @@ mod tests {
              Body.auto_rank_variables Body.signal_scope Body.batch_signal Warning.signal Warning.before_ms
              Attachments.script Attachments.items Attachments.json_items Attachments.stdout Attachments.stderr
              Attachments.appends Attachments.known_as Upload.directory Body.progress Selector.stated_progress
-             JobInput.task Selector.task_inputs Body.mounts_work",
+             JobInput.task Selector.task_inputs Body.mounts_work JobInput.read_only Parent.root Parent.directory
+             Run.suffix",
             "they act on real processes and their output",
         ),
         (
@@ -62,7 +63,7 @@ mod tests {
             "the state machine fills them in",
         ),
         (
-            "JobSpec.labels JobOptions.again_of Upload.git_commit Mail.types Mail.to SetPolicy.trace_collector
+            "JobSpec.labels Upload.git_commit Mail.types Mail.to SetPolicy.trace_collector
              SetTenant.start_within_ms SetTenant.start_share_ppm",
             "no decision depends on them",
         ),
@@ -70,6 +71,7 @@ mod tests {
             "SetTenant.owners SetTenant.members SetTenant.direct_members SetTenant.members_read",
             "there is no authentication",
         ),
+        ("SetPolicy.keep_files_ms SetPolicy.agents_keep_ms", "the shortest retention is longer than a run"),
         ("SubmitJob.request_digest", "the API sets it when it adds job defaults"),
         ("JobOptions.abroad", "the federation tier covers it"),
     ];
@@ -106,7 +108,9 @@ mod tests {
 
     #[test]
     fn every_job_option_and_setting_is_generated_or_exempt() {
-        let mut is_used = BTreeMap::from(["After.job", "JobInput.job"].map(|field| (field.to_owned(), true)));
+        // A user fills in these IDs once the other job has been accepted.
+        let job_ids = ["After.job", "JobInput.job", "JobOptions.again_of", "Parent.job", "Run.first"];
+        let mut is_used = BTreeMap::from(job_ids.map(|field| (field.to_owned(), true)));
         for setup in (1..=40).map(|seed| Setup::from_seed(seed, None)) {
             site::commands(&setup).iter().for_each(|(_, command)| note_fields(command, &mut is_used));
             let world = World::new(setup, &[], Trace::new(false));

@@ -18,6 +18,19 @@ pub const PARTIAL_REPORT: &str = "a node reported the checkpoints of only some j
 pub const VERSION_RESTORED: &str = "a node restored a managed checkpoint";
 pub const DIRECTORY_RESTORED: &str = "an attempt found its persistent directory as the last one left it";
 pub const INPUT_MOVED: &str = "a node was retired after an input had moved off it";
+pub const RESULTS_MOVED: &str = "a node was retired after an ended job's last copy had moved off it";
+pub const BRIEF_UNRECORDED: &str = "a brief job left files, and got no version";
+pub const LONG_RECORDED: &str = "a job got a version because it was not brief";
+pub const DEFAULT_RESTORED: &str = "an attempt resumed from a directory that persists by default";
+pub const RUNNING_PINNED: &str = "a reader started from a pin of a running job";
+pub const ENDED_PINNED: &str = "a reader started from a pin of an ended job";
+pub const CHILD_STARTED: &str = "a child started with its parent's files";
+pub const INPUT_CAPTURED: &str = "an input got a version on demand";
+pub const SECOND_COPY_DELETED: &str = "a low disk deleted a second copy";
+pub const UNSAVED_RELEASED: &str = "a job was held for its unsaved files until its release";
+pub const RUN_CONTINUED: &str = "a resubmission continued a run";
+pub const RUN_REFUSED: &str = "a resubmission was refused, for its run had an unfinished job";
+pub const QUOTA_RAISED: &str = "a job waited for the quota for files";
 pub const CLIENT_STARTED: &str = "a client started once its server was ready";
 pub const COLD_START: &str = "a held request reached an instance";
 pub const BUSY_DRAIN: &str = "an instance with requests began to drain";
@@ -63,6 +76,18 @@ pub const REQUIRED: &[&str] = &[
     VERSION_RESTORED,
     PARTIAL_REPORT,
     DIRECTORY_RESTORED,
+    RESULTS_MOVED,
+    BRIEF_UNRECORDED,
+    LONG_RECORDED,
+    DEFAULT_RESTORED,
+    RUNNING_PINNED,
+    ENDED_PINNED,
+    CHILD_STARTED,
+    INPUT_CAPTURED,
+    SECOND_COPY_DELETED,
+    UNSAVED_RELEASED,
+    RUN_CONTINUED,
+    RUN_REFUSED,
     CLIENT_STARTED,
     COLD_START,
     BUSY_DRAIN,

@@ -78,6 +78,12 @@ features! {
     AccessRules,
     /// A job takes down each node that it runs on.
     NodeCrasher,
+    /// Jobs' directories persist by default, and a brief job gets a version only on demand.
+    DefaultPersist,
+    /// Children and `@now` readers pin the files of running and ended jobs.
+    Pins,
+    /// Resubmissions continue the runs of earlier jobs.
+    Resubmissions,
 }
 
 pub fn draw(seed: u64) -> BTreeSet<Feature> {

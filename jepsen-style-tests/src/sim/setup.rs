@@ -80,4 +80,10 @@ impl Setup {
     pub fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
     }
+
+    /// Whether the model has jobs' files. Most seeds are faster without them.
+    pub fn has_files(&self) -> bool {
+        use Feature::{DefaultPersist, Inputs, Persist, Pins, Resubmissions, Snapshots};
+        [Snapshots, Inputs, Persist, DefaultPersist, Pins, Resubmissions].into_iter().any(|it| self.has(it))
+    }
 }

@@ -1,6 +1,7 @@
 //! Scenarios and seeded schedules for managed checkpoints.
 
 mod deletion;
+mod drains;
 mod model;
 mod needs;
 mod outages;
@@ -219,11 +220,8 @@ fn a_job_without_a_reachable_copy_starts_over_only_when_released() {
 
 #[test]
 fn a_save_that_hits_a_limit_or_a_full_disk_keeps_the_previous_checkpoint() {
-    let faults: [fn(&mut Site); 4] = [
+    let faults: [fn(&mut Site); 3] = [
         |site| site.run(Command::SetPolicy(Box::new(SetPolicy { checkpoint_size_mib: Some(1), ..Default::default() }))),
-        |site| {
-            site.run(Command::SetPolicy(Box::new(SetPolicy { checkpoint_quota_mib: Some(1), ..Default::default() })))
-        },
         |site| site.agents[0].is_full = true,
         |site| site.agents[1].is_full = true,
     ];
@@ -241,6 +239,19 @@ fn a_save_that_hits_a_limit_or_a_full_disk_keeps_the_previous_checkpoint() {
     site.settle();
     assert!(matches!(site.response(), Some(Response::Degraded { .. })));
     assert_eq!(site.saved(), [(2, 1), (1, 2)]);
+}
+
+#[test]
+fn the_quota_refuses_a_save_only_at_level_6() {
+    for (level, step) in [(6, 1), (7, 2)] {
+        let mut site = Site::with_releases(level, vocabulary::release::PREVIOUS, 3, &[0, 1], |_| {});
+        site.save();
+        site.settle();
+        site.run(Command::SetPolicy(Box::new(SetPolicy { checkpoint_quota_mib: Some(1), ..Default::default() })));
+        site.save();
+        site.settle();
+        assert_eq!((site.saved(), site.durable), (vec![(step, 2)], step), "level {level}");
+    }
 }
 
 #[test]
@@ -333,7 +344,7 @@ fn a_resubmitted_job_keeps_the_copies_after_the_original_expires() {
     for (job, sets) in [(site.job, 1), (site.world.submit(again), 0)] {
         site.run(Command::Cancel { job });
         site.settle();
-        site.world.wait(7 * 24 * 3_600_000);
+        site.world.wait(site.world.state.files_keep_ms());
         site.settle();
         assert_eq!((site.world.state.checkpoints.len(), site.copies_on_disks()), (sets, 2 * sets));
     }

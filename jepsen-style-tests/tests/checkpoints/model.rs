@@ -10,7 +10,7 @@ use raft_node::files::versions::{affected_nodes, placement, sync};
 use raft_node::leader::node_needs::{self, Need};
 use statemachine::command::{NodeOut, PartReport, RegisterNode, SubmitJob};
 use statemachine::record::CheckpointSet;
-use statemachine::{Command, JobId, NodeId, Token};
+use statemachine::{Command, JobId, LEVEL, NodeId, Token};
 
 use super::world::{self, World};
 
@@ -60,12 +60,20 @@ impl Site {
     }
 
     pub fn with_job(nodes: u8, gang: &[usize], change: impl FnOnce(&mut SubmitJob)) -> Self {
-        let mut world = World::new();
+        Self::with_releases(LEVEL, vocabulary::release::PREVIOUS, nodes, gang, change)
+    }
+
+    /// A cluster at this feature level, whose agents have this version.
+    pub fn with_releases(
+        level: u16,
+        version: &str,
+        nodes: u8,
+        gang: &[usize],
+        change: impl FnOnce(&mut SubmitJob),
+    ) -> Self {
+        let mut world = World { level, ..World::new() };
         for n in 1..=nodes {
-            world.register(RegisterNode {
-                version: vocabulary::release::PREVIOUS.into(),
-                ..world::new_node(&format!("n{n}"), n, 1)
-            });
+            world.register(RegisterNode { version: version.into(), ..world::new_node(&format!("n{n}"), n, 1) });
         }
         let mut submit = world::job(world::on_nodes(gang.len() as u16).gpus(1));
         change(&mut submit);

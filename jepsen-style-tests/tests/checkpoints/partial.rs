@@ -114,7 +114,7 @@ fn a_resubmitted_job_keeps_the_copies_that_are_stored_under_its_original() {
 fn a_shared_copy_stays_when_the_original_job_drops_it() {
     let mut site = with_durable(2, &[0]);
     let original = resubmit(&mut site);
-    site.world.wait(7 * 24 * 3_600_000);
+    site.world.wait(site.world.state.files_keep_ms());
     site.settle();
     assert!(site.world.state.checkpoints.get(&original).is_none_or(|set| set.versions.is_empty()));
     assert_eq!((site.saved(), site.copies_on_disks()), (vec![(1, 2)], 2));

@@ -127,8 +127,7 @@ fn a_finished_jobs_copies_expire_with_its_results() {
     finish(&mut site);
     let mut copies_after = |days: u64| {
         site.world.wait(days * DAY_MS);
-        // A reply names the job, and the next report says that it has expired.
-        (0..3).for_each(|_| site.sync_all());
+        site.sync_all();
         site.agents.iter().map(|agent| agent.disk.len()).sum::<usize>()
     };
     assert_eq!([copies_after(29), copies_after(2)], [2, 0]);
@@ -139,7 +138,7 @@ fn the_copies_of_an_input_expire_only_long_after_its_last_reader() {
     let mut site = persisting(2);
     finish(&mut site);
     let mut reader = world::one_gpu();
-    reader.body.inputs = vec![JobInput { job: site.job, path: "out".into(), task: None }];
+    reader.body.inputs = vec![JobInput { job: site.job, path: "out".into(), ..Default::default() }];
     let reader = site.world.submit(reader);
     let copies_after = |site: &mut Site, days: u64| {
         site.world.wait(days * DAY_MS);
@@ -152,15 +151,15 @@ fn the_copies_of_an_input_expire_only_long_after_its_last_reader() {
 }
 
 #[test]
-fn the_quota_evicts_a_finished_jobs_copies_unless_they_are_an_input() {
+fn at_level_6_the_quota_evicts_a_finished_jobs_copies_unless_they_are_an_input() {
     for is_input in [false, true] {
-        let mut site = persisting(2);
+        let mut site = Site::with_releases(6, "0.6.0", 2, &[0], |job| job.body.persist = "out".into());
         site.run(Command::SetPolicy(SetPolicy { checkpoint_quota_mib: Some(1), ..SetPolicy::default() }.into()));
         finish(&mut site);
         let source = site.job;
         let mut next = world::one_gpu();
         next.body.persist = "out".into();
-        next.body.inputs.extend(is_input.then(|| JobInput { job: source, path: "out".into(), task: None }));
+        next.body.inputs.extend(is_input.then(|| JobInput { job: source, path: "out".into(), ..Default::default() }));
         site.job = site.world.submit(next);
         site.start(&[0]).unwrap();
         site.save();

@@ -7,6 +7,7 @@ mod attempts;
 mod blame;
 mod convergence;
 mod fairness;
+pub mod files;
 mod host_resources;
 mod node_crasher;
 pub mod planned_starts;
@@ -87,6 +88,7 @@ pub struct LogModel {
     claimants: BTreeSet<JobId>,
     /// The GPU time of the ended jobs.
     charged_ms: BTreeMap<statemachine::TenantId, u64>,
+    pub files: files::FileModel,
 }
 
 #[derive(Default)]
@@ -110,6 +112,7 @@ pub struct Audit {
     pub gave_way: BTreeSet<u64>,
     pub truth: BTreeMap<u64, attempts::Truth>,
     pub versions: versions::VersionLedger,
+    pub files: files::FileLedger,
     services: services::ServiceLedger,
     convergence: convergence::Convergence,
     crasher: node_crasher::NodeCrasher,
@@ -138,6 +141,7 @@ impl World {
                 self.audit_freed(at, &shared.cmds[place].body);
                 if matches!(outcome, Outcome::Done(_)) {
                     self.note_applied(state, &shared.cmds[place].body);
+                    self.note_file_command(state, &shared.cmds[place].body, outcome, outcomes.len() == 1);
                 }
             }
         }
@@ -145,6 +149,7 @@ impl World {
         self.audit_attempts(state);
         self.audit_claims(state);
         self.audit_versions(state);
+        self.audit.log.files.sets = state.checkpoints.clone();
         let Ok(events) = state.events_since(seen) else {
             // A restore drops the events of its entry.
             let ended = state.jobs.iter().filter(|(_, job)| job.value.ended.is_some());
@@ -153,6 +158,7 @@ impl World {
         for event in events {
             self.audit_change(at, state, &event.what);
         }
+        self.audit_runs();
         // Only now: within an entry the events come before their commands here.
         let ended = entry.iter().flat_map(|entry| entry.cmds.iter().zip(outcomes));
         for (cmd, outcome) in ended {
@@ -189,6 +195,7 @@ impl World {
     fn audit_command(&mut self, entry: &Arc<Entry>, place: usize, outcome: &Outcome) {
         let cmd = &entry.cmds[place];
         if let Outcome::Done(Reply::Stored(StoredReply::Job(job))) = outcome
+            && !matches!(cmd.body, Command::CaptureFiles(_))
             && self.audit.log.jobs.insert(*job, false).is_some()
         {
             return self.violate("request_once", format!("job {job} was submitted twice"));
@@ -261,6 +268,7 @@ impl World {
                 self.audit.log.token = *token;
                 self.audit_finality(state, task.job, *token);
                 self.audit_restore_choice(state, task.job, *token);
+                self.audit_files_at_start(state, task.job, *token);
                 self.audit_task_of_array(at, task.job);
                 self.audit_windows(at, task.job, *token);
                 self.audit_racks(at, task.job, *token);
@@ -293,6 +301,7 @@ impl World {
                     return self.violate("result_once", format!("job {} has two results", task.job));
                 }
                 self.audit_array(at, task.job);
+                self.note_briefness(state, task.job, token);
                 if result.outcome == TaskOutcome::Succeeded {
                     self.audit_success(task.job, token);
                 }

@@ -10,7 +10,7 @@ use job_runtime::checkpoint_log::Response;
 use proto::v1;
 use statemachine::{JobId, State, Token};
 
-use crate::sim::coverage::{DIRECTORY_RESTORED, VERSION_RESTORED};
+use crate::sim::coverage::{DEFAULT_RESTORED, DIRECTORY_RESTORED, VERSION_RESTORED};
 use crate::sim::faults::maintenance::ORDERLY;
 use crate::sim::model::versions::SHARD_BYTES;
 use crate::sim::world::World;
@@ -19,7 +19,7 @@ use crate::sim::world::World;
 pub const SHORT_OUTAGES: [&str; 4] = ["crash_agent", "pause_agent", "mute_agent", "deaf_agent"];
 
 /// A version's token and sequence number.
-type Id = (u64, u64);
+pub(super) type Id = (u64, u64);
 
 #[derive(Default)]
 pub struct VersionLedger {
@@ -94,10 +94,14 @@ impl VersionLedger {
     }
 
     /// An attempt with a persistent directory has started. In an orderly cluster, its successor finds all that it wrote.
-    pub fn note_start(&mut self, job: u64, token: u64) {
+    ///
+    /// A brief attempt that is lost with its lease reports no files, so a default does not cover outages.
+    pub fn note_start(&mut self, job: u64, token: u64, persists_by_default: bool) {
         let ledger = self.jobs.entry(job).or_default();
         ledger.saved = ledger.saved.max(Some((token, u64::MAX)));
-        ledger.acknowledged = ledger.acknowledged.max(Some((token, u64::MAX)));
+        if !persists_by_default {
+            ledger.acknowledged = ledger.acknowledged.max(Some((token, u64::MAX)));
+        }
     }
 
     /// The job's user has removed all that it has saved so far.
@@ -113,7 +117,7 @@ impl VersionLedger {
 }
 
 /// Whether the site's limits may refuse the save after an exit, whatever the faults.
-fn has_small_limit(state: &State) -> bool {
+pub(super) fn has_small_limit(state: &State) -> bool {
     let limits = state.meta.settings.planning.checkpoints;
     limits.max_bytes().min(limits.quota_bytes()) < 100 * SHARD_BYTES
 }
@@ -145,13 +149,16 @@ impl World {
         let chosen = state.version_restore(job, token).map(|it| (it.version.token.0, it.version.sequence));
         if chosen.is_some_and(|(_, sequence)| sequence == u64::MAX) {
             self.sometimes.hit(DIRECTORY_RESTORED);
+            if state.body(job).is_some_and(|body| body.persists_by_default) {
+                self.sometimes.hit(DEFAULT_RESTORED);
+            }
         }
         let ledger = self.audit.versions.jobs.get(&job.0);
         let (saved, acknowledged) = ledger.map_or((None, None), |ledger| (ledger.saved, ledger.acknowledged));
         let has_only = |kinds: &[&str]| self.took.keys().all(|kind| kinds.contains(kind));
         let (is_orderly, has_only_outages) = (has_only(&ORDERLY), has_only(&SHORT_OUTAGES));
         let detail = |newest| format!("token {token} of job {job} restores {chosen:?}, not {newest:?}");
-        if chosen < saved && is_orderly {
+        if chosen < saved && is_orderly && !has_small_limit(state) {
             self.violate("orderly_keeps_newest", detail(saved));
         } else if chosen < acknowledged && has_only_outages && !has_small_limit(state) {
             self.violate("outage_keeps_newest", detail(acknowledged));
@@ -181,6 +188,7 @@ impl World {
             durable.get(&copy.job_id).is_some_and(|durable| (key.0, key.1) < *durable)
                 && disk.copies.contains_key(&key)
                 && !running.contains(&key)
+                && !self.audit.files.shared.contains(&(key.0, key.1))
                 && !self.is_chosen_for_restore(JobId(copy.job_id), (key.0, key.1))
         });
         let superseded_directory = sent.directories.iter().find(|directory| {

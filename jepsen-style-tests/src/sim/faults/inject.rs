@@ -160,7 +160,7 @@ impl World {
             }
             Fault::CleanReboot { agent, down_ms } => return self.reboot_cleanly(agent, down_ms),
             Fault::Retire { agent, evict_ms } => return self.retire(agent, evict_ms),
-            Fault::SmallDisk { agent, shards, .. } => self.nodes[agent].disk_shards = shards,
+            Fault::SmallDisk { agent, shards, .. } => self.shrink_disk(agent, shards),
             Fault::Restore { .. } => return self.take_backup(),
             Fault::CutLinks { agent, from_replicas, for_ms } => self.cut_links(agent, from_replicas, for_ms),
             Fault::LateEcc { agent, slot, .. } => return self.corrupt_gpu(agent, slot),

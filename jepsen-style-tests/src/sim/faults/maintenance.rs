@@ -152,7 +152,6 @@ impl World {
             return None;
         }
         self.audit_results(agent, Some(&state));
-        self.note_moved_inputs(&state, node);
         self.cut_power(agent);
         self.nodes[agent].is_dead = true;
         self.operate(Command::RemoveNode { node });

@@ -249,6 +249,7 @@ impl World {
                 let Some((replica, conn)) = process.conn else { return };
                 let mut message = message(process, number, tokens);
                 message.is_syncing_results |= node.disk.results.synced_us > self.now;
+                message.jobs_with_results = node.ended_with_files().count() as u32;
                 message.activity = self.setup.has(Feature::Stalls).then(|| node.activity(self.now));
                 self.send_beat(agent, replica, conn, message);
             }
@@ -356,7 +357,8 @@ impl World {
         self.agent_call(agent, Rpc::Register(Box::new(request), self.secure.key_of(agent)));
     }
 
-    fn agent_call(&mut self, agent: usize, rpc: Rpc) {
+    fn agent_call(&mut self, agent: usize, mut rpc: Rpc) {
+        self.nodes[agent].disk.results.note_left_files(&mut rpc);
         if let Some(rpc) = self.after_versions(agent, rpc) {
             self.send_call(agent, rpc);
         }
@@ -502,9 +504,7 @@ impl World {
                 self.launched(agent, process_epoch, &launch, port, ranks);
                 continue;
             };
-            if script.persists {
-                self.pin_directory(agent, lease.token, lease.job_id);
-            }
+            self.make_work_directory(agent, &lease, &launch.body, script);
             for local in 0..lease.ranks {
                 let watch = ShimCore::new(grace_ms, lease.limit_ms);
                 let shim = Shim::new(watch, launch.deadline, launch.open, script);

@@ -273,7 +273,9 @@ impl World {
             let env = body.env.clone().into_iter().collect();
             let upload = body.upload.as_ref().map(|_| Default::default());
             let ready = body.ready.clone();
-            Some(v1::JobBody { job_id: *id, argv: body.argv.clone(), env, ready, upload, ..Default::default() })
+            let argv = body.argv.clone();
+            let persists_by_default = body.persists_by_default;
+            Some(v1::JobBody { job_id: *id, argv, env, ready, upload, persists_by_default, ..Default::default() })
         };
         jobs.iter().filter_map(body).collect()
     }
@@ -333,7 +335,7 @@ impl World {
         let now = self.now;
         let replica = &mut self.replicas[at];
         match (rpc, outcome) {
-            (Rpc::SyncVersions(request, _), Outcome::Done(_)) => self.sync_reply(at, request),
+            (Rpc::SyncVersions(request, _), _) => self.sync_reply(at, request),
             (Rpc::Register(..), Outcome::Done(Reply::Registered { node, epoch })) => {
                 RpcResponse::Registered(requests::register_reply(&replica.state, node, epoch))
             }
@@ -672,8 +674,10 @@ impl World {
         if round.is_multiple_of(10) {
             self.raise_level_if_due(at);
         }
-        if round.is_multiple_of(10) && self.setup.has(Feature::Inputs) {
-            for node in self.plan_inputs(at) {
+        if round.is_multiple_of(10) && self.setup.has_files() {
+            let (notified, orders) = self.plan_copies(at);
+            commands.extend(orders);
+            for node in notified {
                 let stream = self.replicas[at].leadership.as_ref().and_then(|it| it.links.get(&node.0).copied());
                 stream.into_iter().for_each(|stream| self.say(at, stream, checkpoints::NOTIFICATION));
             }

@@ -3,6 +3,7 @@
 pub mod agent;
 pub mod checkpoints;
 mod deployments;
+pub mod follow_ups;
 pub mod leader;
 mod monitors;
 pub mod net;

@@ -462,6 +462,7 @@ impl World {
         let node = &mut self.nodes[agent];
         node.boot += 1;
         node.up = false;
+        node.disk.results.lose_unsynced(self.now);
         let running: Vec<u64> = node.shims.iter().filter(|(_, shim)| shim.running).map(|(key, _)| key.0).collect();
         let mut keys: Vec<Key> = std::mem::take(&mut node.shims).into_keys().collect();
         keys.extend(std::mem::take(&mut node.strays).into_keys());

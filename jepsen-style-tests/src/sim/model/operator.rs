@@ -4,12 +4,13 @@
 use raft_node::api::enum_names::parse_gpu_uuid;
 use raft_node::leader::fencing::advice;
 use scheduling::{Explainer, Forecast, Reason};
-use statemachine::command::SetTenant;
+use statemachine::command::{SetPolicy, SetTenant};
 use statemachine::record::{Job, Node, NodeAdmin, PartState};
 use statemachine::{Command, GpuUuid, JobId, NodeId, State};
 
 use super::node::Script;
 use super::users::UserAction;
+use crate::sim::coverage::QUOTA_RAISED;
 use crate::sim::world::World;
 
 /// Nobody waits for longer. A wrong clock can move a window or a begin time by hours.
@@ -68,6 +69,12 @@ impl World {
             Reason::CheckpointUnavailable { .. } if self.is_calm_at(self.now) => {
                 self.audit_unavailable(id);
                 Command::Release { job: id }
+            }
+            Reason::FilesUnsaved { .. } => Command::Release { job: id },
+            Reason::FilesQuota { quota_mib, .. } => {
+                self.sometimes.hit(QUOTA_RAISED);
+                let checkpoint_quota_mib = Some(100 * quota_mib);
+                Command::SetPolicy(Box::new(SetPolicy { checkpoint_quota_mib, ..SetPolicy::default() }))
             }
             Reason::CheckpointAwaited { .. } => {
                 let nodes = state.awaited_files(state.front_task(id).job).into_iter().flat_map(|(nodes, _)| nodes);

@@ -109,13 +109,13 @@ fn add_feature(feature: Feature, rng: &mut Rng, (job, script): (&mut SubmitJob, 
             let kind = rng.pick(&[AfterKind::Ok, AfterKind::Any, AfterKind::NotOk]);
             options(spec).after = vec![After { kind, job: JobId(rng.below(n as u64)) }];
             if n.is_multiple_of(2) {
-                body.inputs = vec![JobInput { job: JobId(0), path: "out".to_owned(), task: None }];
+                body.inputs = vec![JobInput { job: JobId(0), path: "out".to_owned(), ..Default::default() }];
                 spec.shape.node_selector.get_or_insert_default().inputs = true;
             }
         }
         Feature::Inputs => {
             options(spec).after = vec![After { kind: AfterKind::Ok, job: JobId(rng.below(n as u64)) }];
-            body.inputs = vec![JobInput { job: JobId(0), path: "out".to_owned(), task: None }];
+            body.inputs = vec![JobInput { job: JobId(0), path: "out".to_owned(), ..Default::default() }];
             spec.shape.node_selector.get_or_insert_default().inputs = true;
             script.run_ms = script.run_ms.max(if spec.array().is_some() { 0 } else { 20_000 });
         }

@@ -7,7 +7,6 @@ use proto::v1::FileRemoval;
 use statemachine::command::{RemoveFiles, SubmitJob};
 use statemachine::{Command, JobId, State, TenantId};
 
-use crate::sim::features::Feature;
 use crate::sim::world::World;
 
 const INVARIANT: &str = "removes_only_on_order";
@@ -20,9 +19,7 @@ pub(super) fn command(subject: JobId, user: &str, job: &SubmitJob) -> Command {
 
 impl World {
     pub(super) fn removes_files(&self, n: usize) -> bool {
-        let has_files =
-            [Feature::Snapshots, Feature::Inputs, Feature::Persist].into_iter().any(|it| self.setup.has(it));
-        has_files && n % 4 == 1
+        self.setup.has_files() && n % 4 == 1
     }
 
     /// `state` is from after the entry in which the removal was accepted.
@@ -30,6 +27,7 @@ impl World {
         let token = state.last_removal();
         for job in remove.jobs.iter().flat_map(|(first, last)| first.0..=last.0) {
             self.audit.versions.forget(job);
+            self.audit.log.files.unsaved.remove(&JobId(job));
             self.audit.versions.removed.insert(job, token.0);
             if state.leases.iter().any(|(own, lease)| lease.value.task.job.0 == job && *own < token) {
                 self.violate(INVARIANT, format!("the files of job {job} were removed while it had a lease"));
@@ -48,7 +46,11 @@ impl World {
                 if self.audit.versions.removed.get(&job).is_none_or(|removed| *removed < token) {
                     self.violate(INVARIANT, format!("n{agent} empties the directory of token {token} of job {job}"));
                 }
-                is_done &= !self.audit.runs(agent, token);
+                if self.audit.runs(agent, token) {
+                    is_done = false;
+                } else if let Some(work) = self.nodes[agent].disk.results.work.get_mut(&token) {
+                    work.has_files = false;
+                }
             }
             if !is_done {
                 postponed.push(removal);

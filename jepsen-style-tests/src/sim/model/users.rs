@@ -11,8 +11,10 @@ use statemachine::record::StoredReply;
 use statemachine::spec::{After, AfterKind};
 use statemachine::{Command, JobId, RequestId, SessionId};
 
+use super::follow_ups::FollowUp;
 use super::net::EPOCH_MS;
 use super::submissions::{PREEMPTIBLE, URGENT, WINDOWS, draw_submission, priority_of, window_name};
+use crate::sim::coverage::RUN_REFUSED;
 use crate::sim::event::{Endpoint, Event, Rpc, RpcResponse};
 use crate::sim::features::Feature;
 use crate::sim::random::Rng;
@@ -39,6 +41,8 @@ pub enum UserAction {
     Read(usize),
     /// Removes all files of the job, which is refused while they are in use.
     RemoveFiles(usize),
+    /// Orders the version that this submission needs.
+    Capture(usize, Box<Command>),
     Operate(Box<Command>),
     /// A command from someone other than the jobs' owner, sent once.
     As(&'static str, Box<Command>),
@@ -56,6 +60,7 @@ impl UserAction {
             | UserAction::OtherBody(n)
             | UserAction::Cancel(n)
             | UserAction::RemoveFiles(n)
+            | UserAction::Capture(n, _)
             | UserAction::Requeue(n) => *n as u64,
             UserAction::Hold(n) | UserAction::Release(n) | UserAction::Update(n) | UserAction::Read(n) => *n as u64,
             UserAction::OpenSession(n) | UserAction::Acquire(n) | UserAction::KeepAlive(n) | UserAction::Unlock(n) => {
@@ -87,8 +92,10 @@ pub struct Call {
 /// One job that a user wants run.
 pub struct Submission {
     request: RequestId,
-    user: &'static str,
+    pub(super) user: &'static str,
     pub command: SubmitJob,
+    /// Set until the submission has what it needs of an earlier job.
+    pub(super) follow_up: Option<FollowUp>,
     pub job: Option<JobId>,
     /// The revision in the first response that named the job.
     accepted_revision: u64,
@@ -274,12 +281,14 @@ impl World {
             request,
             user,
             command,
+            follow_up: None,
             job: None,
             accepted_revision: 0,
             submit_sent: false,
             gives_up: !endless && rng.chance(200),
             cancel_request: None,
         });
+        self.draw_files(n, at_ms);
         self.at_ms(at_ms, UserAction::Submit(n));
         let soon = at_ms + rng.range(5, 12_000);
         if (endless && !limited) || rng.chance(150) {
@@ -331,7 +340,14 @@ impl World {
                     return;
                 }
                 if is_new {
+                    let is_follow_up = self.users.jobs[*n].follow_up.is_some();
+                    if !self.prepare_follow_up(*n) {
+                        return self.wish_after(300_000, wish);
+                    }
                     self.users.resolve_parents(*n);
+                    if !is_follow_up {
+                        self.users.jobs[*n].resolve_inputs();
+                    }
                 }
                 if let Some(upload) = &self.users.jobs[*n].command.body.upload {
                     self.advance_upload(self.users.jobs[*n].user, upload.digest.clone());
@@ -424,7 +440,9 @@ impl World {
                 let command = super::removals::command(id, job.user, &job.command);
                 (self.fresh_request(), command)
             }
-            UserAction::Operate(command) | UserAction::As(_, command) => (self.fresh_request(), (**command).clone()),
+            UserAction::Operate(command) | UserAction::As(_, command) | UserAction::Capture(_, command) => {
+                (self.fresh_request(), (**command).clone())
+            }
             UserAction::OpenSession(n) => {
                 if self.users.lockers_stop {
                     return;
@@ -469,6 +487,7 @@ impl World {
         }
         match (wish, answer) {
             (UserAction::Submit(n), None) if self.users.jobs[n].gives_up => {}
+            (UserAction::Capture(n, _), answer) => self.capture_answered(n, answer),
             (
                 wish
                 @ (UserAction::Submit(_) | UserAction::Cancel(_) | UserAction::Release(_) | UserAction::Operate(_)),
@@ -562,6 +581,9 @@ impl World {
                 self.users.jobs[n].gives_up = true;
             }
             Outcome::Rejected(no) if self.is_expected_refusal(n, no.code, floor) => {
+                if no.code == Code::Conflict {
+                    self.sometimes.hit(RUN_REFUSED);
+                }
                 self.sometimes.hit_code("a submission was refused", no.code.name());
                 self.users.jobs[n].gives_up = true;
             }
@@ -586,6 +608,7 @@ impl World {
             Code::TenantUnknown | Code::PriorityUnknown | Code::PriorityDenied | Code::NeverFits => {
                 has(Feature::PolicyChanges)
             }
+            Code::Conflict => self.users.jobs[n].command.body.run.is_some_and(|run| run.first != JobId(0)),
             Code::QuotaPending => has(Feature::TenantLimits),
             Code::DeadlineTooSoon => has(Feature::Calendar),
             Code::DependencyUnknown | Code::RequestMismatch => self.restores > 0,
@@ -644,9 +667,6 @@ impl Users {
     fn resolve_parents(&mut self, n: usize) {
         let resolve = |after: &After| Some(After { job: self.jobs[after.job.0 as usize].job?, ..*after });
         let parents: Vec<After> = self.jobs[n].command.spec.after().iter().filter_map(resolve).collect();
-        // An array's dependency may still be replaced by one on another array.
-        let producer = parents.first().filter(|_| self.jobs[n].command.spec.array().is_none());
-        self.jobs[n].command.body.inputs.retain_mut(|input| producer.map(|it| input.job = it.job).is_some());
         if let Some(options) = &mut self.jobs[n].command.spec.terms {
             options.after = parents;
         }
@@ -660,6 +680,16 @@ impl Users {
 }
 
 impl Submission {
+    /// Its inputs come from its first parent.
+    fn resolve_inputs(&mut self) {
+        let SubmitJob { spec, body, .. } = &mut self.command;
+        match spec.after().first() {
+            // An array's dependency may still be replaced by one on another array.
+            Some(parent) if spec.array().is_none() => body.inputs.iter_mut().for_each(|input| input.job = parent.job),
+            _ => body.inputs.clear(),
+        }
+    }
+
     /// Whether it follows an array task by task, and is not known to be a job.
     fn follows_unconfirmed_tasks(&self) -> bool {
         self.job.is_none() && self.command.spec.after().iter().any(|after| after.kind == AfterKind::Corr)

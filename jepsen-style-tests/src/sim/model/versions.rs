@@ -9,22 +9,23 @@ use gpu_agent::agent::core::part::Container;
 use gpu_agent::agent::files::inputs::copies::InputCopies;
 use gpu_agent::agent::files::removals::Removals;
 use gpu_agent::agent::files::versions::core::{
-    Action, Core, Key, Operation, OperationError, SEAL_RETRY_INTERVAL_MS, directory_after_capture, is_open, key_of,
+    Action, Core, Key, Operation, OperationError, SEAL_RETRY_INTERVAL_MS, directory_after_capture, is_open, is_pin,
+    key_of,
 };
 use gpu_agent::agent::files::versions::surplus::Conditions;
 use gpu_agent::ipc::record::Failure;
 use job_runtime::checkpoint_log::Response;
 use proto::v1::{self, PersistTrigger};
-use raft_node::files::versions::sync;
+use raft_node::files::versions::{placement, sync};
 use raft_node::leader::node_needs::Inventory;
 use statemachine::NodeId;
 
 use super::leader::{Waiter, cmd_of};
 use super::raft::Replica;
+use super::results::drain_orders;
 use crate::sim::coverage::PARTIAL_REPORT;
 use crate::sim::event::{Event, Rpc, RpcResponse};
 use crate::sim::faults::maintenance::Maintenance;
-use crate::sim::features::Feature;
 use crate::sim::world::World;
 
 /// A shard has one byte more if the job wrote to it during the capture.
@@ -81,6 +82,8 @@ pub struct VersionDriver {
     running: BTreeSet<Key>,
     /// By job, the version that was durable when the sync in flight began.
     durable_at_sync: BTreeMap<u64, (u64, u64)>,
+    /// As in the last reply.
+    results_after: Option<u64>,
 }
 
 impl VersionDriver {
@@ -119,12 +122,12 @@ pub enum VersionEvent {
 impl World {
     pub(super) fn start_version_driver(&mut self, agent: usize) {
         let node = &mut self.nodes[agent];
-        let has_files =
-            [Feature::Snapshots, Feature::Inputs, Feature::Persist].into_iter().any(|it| self.setup.has(it));
+        let has_files = self.setup.has_files();
         let Some(process) = node.agent.as_deref_mut().filter(|_| has_files) else { return };
         process.versions.inputs = InputCopies::new(node.disk.results.inputs.iter().cloned().collect());
         let VersionDisk { copies, directories, requests } = &mut node.disk.versions;
-        copies.retain(|_, (shard, boot)| !shard.digest.is_empty() || *boot == node.boot);
+        let unsynced = copies.extract_if(.., |_, (shard, boot)| shard.digest.is_empty() && *boot != node.boot);
+        self.audit.files.lost_to_power_cuts.extend(unsynced.map(|(key, _)| key));
         requests.retain(|token, _| node.disk.fence.live.contains_key(token));
         process.versions.core = Core::new(copies.values().map(|(shard, _)| shard.clone()).collect(), self.now);
         directories.values().for_each(|directory| process.versions.core.track(*directory));
@@ -170,11 +173,17 @@ impl World {
     pub(super) fn watch_directory(&mut self, agent: usize, (token, local): super::node::Key) {
         let node = &self.nodes[agent];
         let persists = local == 0 && node.shims.get(&(token, local)).is_some_and(|shim| shim.script.persists);
-        let Some(job_id) = node.disk.attempts.get(&token).map(|dir| dir.lease.job_id).filter(|_| persists) else {
+        let Some(&work) = node.disk.results.work.get(&token) else { return };
+        if !persists {
             return;
-        };
-        self.audit.versions.note_start(job_id, token);
-        self.version_after(PERIODIC_INTERVAL_US, agent, VersionEvent::Periodic(token));
+        }
+        if work.has_files {
+            self.audit.versions.note_start(work.job, token, work.persists_by_default);
+        }
+        // The first periodic version of a default comes too late for the model's jobs.
+        if !work.persists_by_default {
+            self.version_after(PERIODIC_INTERVAL_US, agent, VersionEvent::Periodic(token));
+        }
     }
 
     /// Any node of a gang may ask, a few times in each attempt.
@@ -246,15 +255,14 @@ impl World {
             VersionEvent::Finished(key, operation) => {
                 driver.running.remove(&key);
                 let is_transient = !matches!(*operation, Operation::Verify(_));
-                let error = || OperationError {
-                    message: "the simulated disk or network fails".to_owned(),
-                    is_transient,
-                    blocks_restart: false,
-                };
                 let captured =
                     if let Operation::Capture { shard, .. } = &*operation { Some(shard.clone()) } else { None };
+                let is_exit = captured.as_ref().is_some_and(|shard| shard.persist() == PersistTrigger::Exit);
+                let blocks_restart = is_exit && self.nodes[agent].disk.results.work.contains_key(&key.0);
+                let message = "the simulated disk or network fails".to_owned();
+                let error = || OperationError { message, is_transient, blocks_restart };
                 let result = self.run_operation(agent, key, *operation);
-                if let Some(shard) = captured {
+                if let Some(shard) = captured.filter(|shard| !is_pin(shard)) {
                     self.nodes[agent].disk.versions.add_directory(directory_after_capture(&shard, result.as_ref()));
                 }
                 result.iter().filter(|shard| !shard.digest.is_empty()).for_each(|shard| self.store_shard(agent, shard));
@@ -289,13 +297,16 @@ impl World {
                 Action::Persist(shard) => self.store_shard(agent, &shard),
                 Action::Delete(key) => {
                     if let Some((shard, _)) = self.nodes[agent].disk.versions.copies.remove(&key) {
-                        self.audit.versions.note_deletion(agent, &shard);
+                        self.audit.versions.note_deletion(agent, &self.audit.files.filed_by_author(&shard));
+                        self.audit_deletion(agent, &shard, self.free_shards(agent) <= 1);
                     }
                 }
-                // The results of ended jobs are outside the model.
-                Action::Prune(directory) | Action::Untrack(directory) => {
+                Action::Prune(directory) => {
                     self.nodes[agent].disk.versions.directories.remove(&directory.token);
+                    self.nodes[agent].disk.results.work.remove(&directory.token);
                 }
+                // The results of ended jobs take no space in the model.
+                Action::Untrack(directory) => _ = self.nodes[agent].disk.versions.directories.remove(&directory.token),
                 Action::Conclude(key, response) => {
                     if let Some(shard) = self.driver(agent).and_then(|driver| driver.periodic.remove(&key)) {
                         self.audit.versions.note_response(&shard, &response, is_connected);
@@ -316,7 +327,7 @@ impl World {
     fn store_shard(&mut self, agent: usize, shard: &v1::Shard) {
         let node = &mut self.nodes[agent];
         node.disk.versions.copies.insert(key_of(shard), (shard.clone(), node.boot));
-        self.audit.versions.note_copy(agent, shard);
+        self.audit.versions.note_copy(agent, &self.audit.files.filed_by_author(shard));
     }
 
     fn free_shards(&self, agent: usize) -> u64 {
@@ -330,17 +341,12 @@ impl World {
             Operation::Verify(shard) => self.nodes[agent].disk.versions.copies.get(&key).map(|_| shard),
             _ if self.nodes[agent].bad_until > self.now => None,
             Operation::Capture { .. } | Operation::Pull(_) if self.free_shards(agent) == 0 => None,
-            Operation::Capture { shard, .. }
-                if shard.persist() != PersistTrigger::None && !self.can_capture(agent, key.0) =>
-            {
-                None
+            Operation::Capture { shard, .. } if shard.persist() != PersistTrigger::None => {
+                self.capture_directory(agent, shard)
             }
             // In some gangs, only the first node writes.
             Operation::Capture { shard, .. } if key.2 > 0 && shard.job_id % 2 == 1 => {
                 Some(v1::Shard { is_empty: true, ..shard })
-            }
-            Operation::Capture { shard, .. } if shard.persist() != PersistTrigger::None => {
-                Some(v1::Shard { bytes: SHARD_BYTES, ..shard })
             }
             Operation::Capture { shard, .. } => {
                 let mut requests = self.nodes.iter().filter_map(|it| it.disk.versions.requests.get(&key.0));
@@ -348,15 +354,31 @@ impl World {
                 Some(v1::Shard { bytes: SHARD_BYTES + u64::from(is_torn), ..shard })
             }
             Operation::Seal(shard) => Some(v1::Shard { digest: vec![shard.bytes as u8; 32].into(), ..shard }),
-            Operation::Pull(assignment) => self.pull_shard(agent, &assignment),
+            Operation::Pull(assignment) => {
+                self.pull_shard(agent, &assignment).inspect(|_| _ = self.audit.files.replicated.insert(key))
+            }
         }
     }
 
-    /// Whether the persistent directory is still as the attempt left it.
-    fn can_capture(&self, agent: usize, token: u64) -> bool {
+    /// Fails if a power cut or a pruning has taken files of the attempt.
+    fn capture_directory(&mut self, agent: usize, shard: v1::Shard) -> Option<v1::Shard> {
         let node = &self.nodes[agent];
-        node.disk.versions.directories.get(&token).is_some_and(|directory| directory.awaits_capture)
-            && node.disk.attempts.get(&token).is_some_and(|dir| dir.boot == node.boot)
+        let key = key_of(&shard);
+        if !node.disk.results.work.get(&key.0)?.has_files {
+            return Some(v1::Shard { is_empty: true, ..shard });
+        }
+        if node.has_ended(key.0) && matches!(shard.persist(), PersistTrigger::Exit | PersistTrigger::Pin) {
+            self.audit.files.final_shards.insert(key);
+        }
+        Some(v1::Shard { bytes: SHARD_BYTES, ..shard })
+    }
+
+    /// Other files leave room for so many shards. The agent reports a low disk at once.
+    pub(crate) fn shrink_disk(&mut self, agent: usize, shards: u64) {
+        self.nodes[agent].disk_shards = shards;
+        if self.setup.has_files() && self.free_shards(agent) == 0 {
+            self.version_after(0, agent, VersionEvent::Sync(None));
+        }
     }
 
     fn pull_shard(&mut self, agent: usize, assignment: &v1::ShardAssignment) -> Option<v1::Shard> {
@@ -382,12 +404,16 @@ impl World {
         (driver.in_flight, driver.synced_us) = (Some(std::mem::take(&mut driver.waiters)), now);
         driver.offline_since_us.get_or_insert(now);
         let (inputs, last_removal) = (Some(driver.inputs.report()), Some(driver.removals.last()));
+        let results_after = driver.results_after;
         let jobs = report.copies.iter().map(|it| it.job_id).chain(report.directories.iter().map(|it| it.job_id));
         let durable = jobs.filter_map(|job| Some((job, self.audit.versions.durable(job)?))).collect();
         if let Some(driver) = self.driver(agent) {
             driver.durable_at_sync = durable;
         }
-        let request = Box::new(v1::SyncCheckpointsRequest { node, inputs, last_removal, ..report });
+        let results = results_after.map(|after| self.nodes[agent].results_page(after));
+        let lacks_space = self.free_shards(agent) == 0;
+        let request =
+            Box::new(v1::SyncCheckpointsRequest { node, inputs, last_removal, results, lacks_space, ..report });
         self.send_call(agent, Rpc::SyncVersions(request, self.secure.key_of(agent)));
     }
 
@@ -404,8 +430,11 @@ impl World {
                 let (durable, running) = (std::mem::take(&mut driver.durable_at_sync), driver.running.clone());
                 let (inputs, needed_bytes) = (sent.inputs.clone().unwrap_or_default(), driver.core.needed_bytes());
                 let actions = is_answered.then(|| driver.inputs.end_sync(&inputs, reply, conditions, needed_bytes));
-                if is_answered && driver.removals.receive(reply) {
-                    driver.core.request_sync();
+                if is_answered {
+                    driver.results_after = reply.results_after;
+                    if driver.removals.receive(reply) || reply.results_after.is_some() {
+                        driver.core.request_sync();
+                    }
                 }
                 actions.into_iter().flatten().for_each(|action| self.act_on_input(agent, action));
                 self.step_versions(agent);
@@ -466,14 +495,21 @@ impl World {
         else {
             return self.answer(at, waiter, RpcResponse::Refused);
         };
-        // No run has more jobs than fit into one command.
-        match sync::commands(state, *node, request).pop() {
-            Some(command) => self.enter(at, cmd_of("agent", command), waiter.clone()),
-            None => {
-                let reply = self.sync_reply(at, request);
-                self.answer(at, waiter, reply);
-            }
+        let mut commands = Vec::new();
+        if let Some(page) = &request.results {
+            commands.extend(drain_orders(state, *node, page));
         }
+        commands.extend(sync::commands(state, *node, request));
+        if request.lacks_space && request.only_jobs.is_empty() {
+            commands.extend(placement::release_due(state, *node));
+        }
+        // They share an entry, so the reply follows them all.
+        let Some(last) = commands.pop() else {
+            let reply = self.sync_reply(at, request);
+            return self.answer(at, waiter, reply);
+        };
+        commands.into_iter().for_each(|command| self.enter(at, cmd_of("agent", command), Waiter::Duty));
+        self.enter(at, cmd_of("agent", last), waiter.clone());
     }
 
     pub(super) fn sync_reply(&mut self, at: usize, request: &v1::SyncCheckpointsRequest) -> RpcResponse {
@@ -484,6 +520,12 @@ impl World {
         let source =
             |_, holder: NodeId| Some(v1::TreeSource { node: state.node_name(holder).to_owned(), ..Default::default() });
         inventory.inputs.record(state, node, request.inputs.as_ref());
+        // Nothing is left to order once the page's orders have been accepted.
+        if let Some(page) = &request.results
+            && drain_orders(state, node, page).is_empty()
+        {
+            inventory.drains.record(state, node, page);
+        }
         let mut reply = sync::reply(state, inventory, node, request, source);
         inventory.inputs.complete_reply(state, node, request, &mut reply);
         RpcResponse::Snapshots(Box::new(reply))

@@ -32,7 +32,7 @@ pub(super) fn keep_request_digest(state: &State, submit: SubmitJob) -> SubmitJob
 }
 
 /// Makes the job begin a run, if its directory persists. Call it only at the latest feature level.
-pub(super) fn begin_run(submit: &mut SubmitJob, names_persist: bool) {
+pub fn begin_run(submit: &mut SubmitJob, names_persist: bool) {
     let SubmitJob { spec, body, .. } = submit;
     if !body.persist.is_empty() {
         // The job counts on one path everywhere, which an older agent would not give it.
@@ -48,7 +48,7 @@ pub(super) fn begin_run(submit: &mut SubmitJob, names_persist: bool) {
 }
 
 /// Gives a child the upload and inputs of its parent, below those that it names itself.
-pub(super) fn inherit_files(state: &State, user: &str, submit: &mut SubmitJob) -> Result<(), Status> {
+pub fn inherit_files(state: &State, user: &str, submit: &mut SubmitJob) -> Result<(), Status> {
     let Some(id) = submit.body.parent.as_ref().map(|parent| parent.job) else { return Ok(()) };
     let Some((parent, body)) = state.jobs.get(&id).map(|job| &job.value).zip(state.body(id)) else {
         return Err(error::refusal(reason::NOT_FOUND, format!("the parent, job {id}, is not running")));
