@@ -509,7 +509,7 @@ impl Body {
     pub fn size(&self) -> usize {
         self.cwd.len()
             + self.ready.len()
-            + self.persist.len()
+            + if self.persists_by_default { 0 } else { self.persist.len() }
             + self.parent.as_ref().map_or(0, |parent| parent.root.len() + parent.directory.len())
             + self.argv.iter().map(String::len).sum::<usize>()
             + bytes_of(&self.env)

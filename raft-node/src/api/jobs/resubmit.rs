@@ -79,17 +79,24 @@ impl Api {
         // Nobody asked for the directory of a finished run, and running again in it would append to its results.
         let skips_successes = submit.body.persists_by_default && !request.resume;
         let mut original = checkpoints::OriginalJob { id, job, indexes, inherited, managed: Checkpoints::new() };
-        if old_body.persists_by_default && !submit.body.persist.is_empty() {
+        let changed_part = if request.resume { None } else { changed_work(&old_body, &submit.body, new_body) };
+        if old_body.persists_by_default && changed_part.is_none() {
             state = self.capture_brief_jobs(state, &original, request.resume).await?;
         }
         let is_rerun = |index: &u32| submit.spec.array().is_none_or(|array| array.nth_of(*index).is_some());
         let mut managed = Checkpoints::new();
         let mut has_directory = false;
+        let mut has_recorded = false;
         let sets = state.resumable_checkpoints(submit.spec.again_of(), skips_successes);
         for set in sets.filter(|set| is_rerun(&set.task.1)) {
             let Some(newest) = set.pending_exit().or(set.saved().next()) else { continue };
             managed.insert(set.task.1, displayed_path(set, newest));
             has_directory |= set.versions.iter().any(|version| version.persist.is_some());
+            has_recorded |= !newest.path.is_empty();
+        }
+        // Fixing a job and running it again needs no option, if nobody said that its files are state to continue from.
+        if old_body.persists_by_default && changed_part.is_some() && !has_recorded {
+            managed.clear();
         }
         if !managed.is_empty() && submit.body.run.is_some() {
             match old_body.run_of(id, &original.job) {
@@ -111,7 +118,7 @@ impl Api {
             // This also makes `apply` pass the checkpoint versions on.
             submit.spec.shape.node_selector.get_or_insert_default().checkpoints = true;
             submit.spec.shape.node_selector.get_or_insert_default().persist |= has_directory;
-            found.extend(managed);
+            found = managed.into_iter().chain(found).collect();
         }
         if found.is_empty() {
             if request.resume {
@@ -121,9 +128,7 @@ impl Api {
             return Ok(Resubmission { submit, checkpoints: found });
         }
         // Saved settings, such as a learning rate, would override the new ones, and a finished run would pass for this one.
-        if !request.resume
-            && let Some(part) = changed_work(&old_body, &submit.body, new_body)
-        {
+        if let Some(part) = changed_part {
             let what = format!(
                 "job {id} has saved state, and the new job differs in its {part}: \
                  add --resume to continue from that state, or --afresh to start without it"

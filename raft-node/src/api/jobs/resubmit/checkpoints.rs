@@ -106,9 +106,7 @@ impl OriginalJob {
         for (index, id) in self.started(own) {
             let job = state.jobs.get(&id);
             let outcome = job.and_then(|job| job.value.ended.as_ref()).map(|end| end.outcome);
-            if outcome.or_else(|| state.ended_job(id).map(|(outcome, _)| outcome)) == Some(TaskOutcome::Succeeded)
-                || self.managed.contains_key(&index)
-            {
+            if outcome.or_else(|| state.ended_job(id).map(|(outcome, _)| outcome)) == Some(TaskOutcome::Succeeded) {
                 found.remove(&index);
                 continue;
             }
@@ -124,7 +122,12 @@ impl OriginalJob {
                 let row = image.as_ref().map_err(Status::clone)?.history(state, id)?;
                 row.and_then(|row| row.task.as_ref().and_then(|task| newest(&task.value)))
             };
+            // A checkpoint on shared storage is passed on beside a persistent directory.
             if recorded.as_ref().is_some_and(|checkpoint| checkpoint.is_managed) {
+                if self.managed.contains_key(&index) {
+                    found.remove(&index);
+                    continue;
+                }
                 let message = format!("the checkpoint of job {id} has been deleted: add --afresh to start over");
                 return Err(error::refusal(reason::CONFLICT, message).into());
             }
