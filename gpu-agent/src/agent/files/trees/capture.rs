@@ -17,6 +17,7 @@ use crate::worker::transfer::{BackgroundCapture, Capture, Captured, FREEZE, Mome
 /// In the attempt's directory. See [`Capture::baseline`].
 const BASELINE_FILE: &str = "recorded-checkpoint";
 
+#[derive(Clone)]
 pub struct CaptureOrder<'a> {
     pub shard: &'a v1::Shard,
     pub name: &'a str,
@@ -24,6 +25,8 @@ pub struct CaptureOrder<'a> {
     /// The names of the job's earlier trees.
     pub bases: &'a [String],
     pub max_bytes: u64,
+    /// The shard has the recorded checkpoint alone, and not the rest of the persistent directory.
+    pub is_only_recorded: bool,
     /// These two are as in [`Capture`].
     pub budget: Option<u64>,
     pub saved: Option<PathBuf>,
@@ -51,6 +54,7 @@ impl Trees {
         let Some(directory) = block_in_place(|| self.path_to_store(shard, token))? else {
             return Ok(Captured::Nothing);
         };
+        let directory = if order.is_only_recorded { shard.path.clone().into() } else { directory };
         self.await_deletions().await;
         let owner = block_in_place(|| self.attempts().owner(token)).map_err(TreeError::local)?;
         let tree = block_in_place(|| self.temporary(&owner)).map_err(TreeError::local)?;

@@ -36,6 +36,9 @@ const MAX_SPACE_WAITS: u32 = 20;
 /// Each try may read the whole directory.
 const SPACE_WAIT: Duration = Duration::from_secs(30);
 
+/// Of the new files that a job's recorded checkpoint takes along, if its directory persists only by default.
+const MAX_BYTES_BESIDE_CHECKPOINT: u64 = 1 << 30;
+
 /// A worker holds the catalog of each in memory.
 const MAX_BASES: usize = 3;
 /// They take the place of one other base, since most are small.
@@ -177,10 +180,29 @@ impl Store {
             _ => (Moment::Now, None, MAX_FREEZE),
         };
         let saved = if is_exit { block_in_place(|| self.directories.track(token, shard.job_id)).ok() } else { None };
-        let order =
-            CaptureOrder { shard, name: &name_of(key), moment, bases: &self.bases(shard), max_bytes, budget, saved };
+        // Nobody asked for the rest of the directory, so it must neither fail a save nor make it miss its grace period.
+        let may_omit_rest =
+            trigger == PersistTrigger::Request && block_in_place(|| self.attempts.persists_by_default(token));
+        let budget = if may_omit_rest { Some(MAX_BYTES_BESIDE_CHECKPOINT) } else { budget };
+        let name = name_of(key);
+        let bases = self.bases(shard);
+        let order = CaptureOrder {
+            shard,
+            name: &name,
+            moment,
+            bases: &bases,
+            max_bytes,
+            is_only_recorded: false,
+            budget,
+            saved,
+        };
         let mut pause = Pause { limit, ..Pause::default() };
-        let captured = self.trees.capture(order, &mut pause).await;
+        let mut captured = self.trees.capture(order.clone(), &mut pause).await;
+        let has_failed_early = captured.is_err() && pause.spent.is_zero();
+        if may_omit_rest && (has_failed_early || matches!(captured, Ok(Captured::OverBudget { .. }))) {
+            captured =
+                self.trees.capture(CaptureOrder { is_only_recorded: true, budget: None, ..order }, &mut pause).await;
+        }
         if !is_pin(shard) {
             self.watchers.note_capture(token, captured.as_ref().ok(), pause);
         }

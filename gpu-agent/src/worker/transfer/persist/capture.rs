@@ -33,7 +33,7 @@ use crate::worker::work_dir::WorkDir;
 use crate::worker::{Channel, Class, Operation};
 
 /// Which state of the directory is captured.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub enum Moment {
     /// The attempt has ended, so nothing changes any more.
     AfterExit,

@@ -88,12 +88,14 @@ impl<'a> Writer<'a> {
         self.pool.bases()
     }
 
-    /// The size of the files that [`Self::write`] would read.
+    /// The size of the files that [`Self::write`] would read, without those of a checkpoint that the job is recording.
     pub fn new_bytes(&self, listing: &Listing) -> u64 {
         let mut bytes = 0u64;
         for &(position, stamp) in &listing.files {
             let entry = &listing.entries[position];
-            if self.known_digest(entry, stamp).is_none() {
+            let is_recorded = matches!(self.request.moment, Moment::Now)
+                && as_path(&entry.path).starts_with(&self.request.source.path);
+            if !is_recorded && self.known_digest(entry, stamp).is_none() {
                 bytes = bytes.saturating_add(catalog::data_bytes(entry));
             }
         }
