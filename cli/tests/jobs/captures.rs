@@ -62,10 +62,10 @@ os._exit(1)'"#;
 #[test]
 fn a_brief_job_is_sealed_at_once_and_a_later_version_links_its_files() {
     let cluster = one_node();
-    let job = cluster.submit(&[], "mkdir __pycache__; echo 1 | tee result >__pycache__/x");
+    let job = cluster.submit(&[], "echo 1 >result");
     cluster.until_state(&job, "SUCCEEDED");
     let find_result = |cluster: &Cluster| {
-        let is_sealed = |work: &PathBuf| work.join("result").exists() && !work.join("__pycache__").exists();
+        let is_sealed = |work: &PathBuf| work.join("result").exists() && work.with_file_name("synced").exists();
         entries(cluster, "attempts").into_iter().map(|dir| dir.join("work")).find(is_sealed)
     };
     cluster.until("the directory is sealed", |cluster| find_result(cluster).is_some());
@@ -75,4 +75,13 @@ fn a_brief_job_is_sealed_at_once_and_a_later_version_links_its_files() {
     let reader = cluster.submit(&["--retries=0", "--input", &format!("{job}@now:result")], "grep 1 result");
     cluster.until_state(&reader, "SUCCEEDED");
     assert_eq!(find_result(&cluster).unwrap().join("result").metadata().unwrap().nlink(), 2);
+}
+
+#[test]
+fn scratch_files_that_cannot_be_saved_do_not_fail_a_recorded_checkpoint() {
+    const SCRIPT: &str = "yes | head -c 2000000 >scratch; echo 1 >save; ares checkpoint done save";
+    let cluster = one_node();
+    cluster.ares(&["policy", "set", "--checkpoint-size=1MiB"]).ok();
+    cluster.until_state(&cluster.submit(&["--retries=0"], SCRIPT), "SUCCEEDED");
+    cluster.until_state(&cluster.submit(&["--retries=0", "--persist=."], SCRIPT), "FAILED");
 }

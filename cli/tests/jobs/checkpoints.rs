@@ -68,7 +68,7 @@ fn a_gang_resumes_after_a_corrupt_copy_and_a_lost_disk() {
         exec sleep 600"#,
         cluster.path("mark").display()
     );
-    let job = cluster.submit(&["--nodes", "2", "--retries", "0"], &script);
+    let job = cluster.submit(&["--nodes", "2", "--retries", "0", "--persist="], &script);
     let stop_after = |cluster: &Cluster, round: u64| {
         cluster.until("the job has saved", |cluster| cluster.path(&format!("mark-{round}-saved")).exists());
         cluster.until("only that is kept", |cluster| {
@@ -113,7 +113,7 @@ fn resumes_after_signal(signal: &str, then: &str, expected: &str) {
     cluster.agent("n1", &[]);
     let script = format!(
         r#"cd "$ARES_ATTEMPT_DIR/work"; marks='{}'; [ -z "$ARES_RESTORE_FROM" ] || exec cat "$ARES_RESTORE_FROM"
-        logged() {{ until tail -n 1 ../checkpoints | grep -q "$1"; do sleep 0.1; done; }}
+        logged() {{ until tail -n 1 "$ARES_ATTEMPT_DIR/checkpoints" | grep -q "$1"; do sleep 0.1; done; }}
         echo intact >ck.pt; ares checkpoint done --wait ck.pt; : >"$marks-saved"
         until [ -e "$marks-down" ]; do sleep 0.1; done
         echo newer >ck.pt; ares checkpoint done ck.pt & logged Checkpoint; kill -s {signal} $!
@@ -224,7 +224,8 @@ fn a_managed_checkpoint_restores_the_same_tree_as_shared_storage() {
     }
     for rank in ["0", "1"] {
         let [shared, managed] = jobs.each_ref().map(|job| cluster.ares(&["logs", job, "--rank", rank]).ok());
-        assert_eq!(managed.out, shared.shows(&["named/latest:2"]).out);
+        let (_notice, tree) = managed.out.split_once('\n').unwrap();
+        assert_eq!(tree, shared.shows(&["named/latest:2"]).out);
     }
 }
 

@@ -45,7 +45,7 @@ fn a_pin_keeps_the_files_of_its_moment_for_repeated_and_resubmitted_jobs() {
     let cluster = one_node();
     let go = cluster.path("go");
     let script = format!(
-        "echo 1 >model; echo saved; until [ -e {} ]; do sleep 0.1; done; echo 2 >model; echo saved; sleep 600",
+        "echo 1 >model; echo saved; until [ -e '{}' ]; do sleep 0.1; done; echo 2 >model; echo saved; sleep 600",
         go.display()
     );
     let trainer = cluster.submit(&[], &script);

@@ -65,7 +65,8 @@ fn a_brief_job_gets_a_version_only_when_a_resubmission_continues_it() {
     cluster.until_state(&failed, "FAILED");
     assert!(cluster.job(&failed).checkpoint_snapshots.is_empty());
 
-    cluster.ares(&["resubmit", &failed, "--", "true"]).code(5);
+    cluster.until_state(&resubmit(&cluster, &failed, &["--", "test", "!", "-e", "paths"]), "SUCCEEDED");
+    assert!(cluster.job(&failed).checkpoint_snapshots.is_empty());
     let continued = resubmit(&cluster, &failed, &["--hold"]);
     cluster.ares(&["resubmit", &failed]).code(5);
     cluster.ares(&["release", &continued]).ok();
@@ -74,6 +75,16 @@ fn a_brief_job_gets_a_version_only_when_a_resubmission_continues_it() {
 
     until_output(&cluster, &resubmit(&cluster, &continued, &[]), "has 1 in 1");
     until_output(&cluster, &resubmit(&cluster, &continued, &["--resume"]), "has 3 in 1");
+}
+
+#[test]
+fn a_resubmission_gets_both_the_directory_and_a_checkpoint_on_other_storage() {
+    const SCRIPT: &str = r#"[ ! -e log ] || exec echo from "$ARES_RESTORE_FROM"
+        echo 1 >log; ares checkpoint done s3://runs/7; false"#;
+    let cluster = cluster_of(&["n1"]);
+    let failed = cluster.submit(&["--retries=0"], SCRIPT);
+    cluster.until_state(&failed, "FAILED");
+    until_output(&cluster, &resubmit(&cluster, &failed, &[]), "from s3://runs/7");
 }
 
 #[test]
@@ -93,7 +104,7 @@ fn a_directory_that_cannot_be_saved_holds_its_job_until_it_is_released() {
 #[test]
 fn a_drain_moves_the_last_copy_of_every_kind_of_result() {
     let mut cluster = cluster_of(&["n1"]);
-    let kinds = ["--nice=0", "--persist=", "--persist=.", "--array=3"];
+    let kinds = ["--nice=0", "--persist=", "--persist=.", "--array=3-3"];
     let mut jobs = kinds.map(|kind| run(&cluster, &[kind], &format!("echo {kind} >result")));
     jobs[3].push_str("_3");
     cluster.agent("n2", &[]);
@@ -109,10 +120,14 @@ fn a_drain_moves_the_last_copy_of_every_kind_of_result() {
 
 #[test]
 fn a_node_with_the_only_copy_of_a_result_is_removed_only_once_it_is_confirmed_dead() {
-    let mut cluster = cluster_of(&["n1", "n2"]);
+    let mut cluster = cluster_of(&["n1"]);
     let node = last_node(&cluster, &run(&cluster, &[], "echo 1 >result"));
-    cluster.until("the node reports its results", |cluster| cluster.nodes().iter().any(|it| it.jobs_with_results > 0));
+    // No other node can take the result yet.
+    cluster.ares(&["node", "drain", &node]).ok();
+    cluster.until("the node reports its results", |cluster| cluster.nodes()[0].jobs_with_results > 0);
     cluster.kill_agent(&node);
+    cluster.agent("n2", &[]);
+    cluster.until_node(1, "READY");
     cluster.until("the node is silent", |cluster| {
         let refusal = cluster.command(&["node", "remove", &node]).output().unwrap();
         assert_eq!(refusal.status.code(), Some(5));
@@ -143,7 +158,8 @@ fn a_trainer_is_evaluated_while_it_runs_and_its_best_save_outlives_its_node() {
     fs::write(project.join("evaluate.sh"), "echo saw $(cat out/weights) with $(cat model/base)").unwrap();
     let upload = format!("--upload={}", project.display());
     let inputs = [format!("--input={model}:model:ro"), format!("--input={data}:data:ro")];
-    let trainer = cluster.submit(&[&upload, &inputs[0], &inputs[1], "--retries=0"], "sh train.sh");
+    let submit = ["submit", &upload, &inputs[0], &inputs[1], "--retries=0", "--", "sh", "train.sh"];
+    let trainer = cluster.ares(&submit).ok().out.trim().to_owned();
     until_output(&cluster, &trainer, "paused");
     until_output(&cluster, "eval-2", "saw base shard 0 step 2 with base");
     cluster.ares(&["requeue", &trainer]).ok();

@@ -51,7 +51,7 @@ fn a_hundred_requeues_fit_on_a_small_disk() {
     cluster.until_state(&job, "SUCCEEDED");
     assert_eq!(cluster.job(&job).attempt, 150);
     let results = cluster.json(&["fetch", &job, "--attempt", "147"]);
-    assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["log"]);
+    assert_eq!(results, json!([]));
 }
 
 #[test]
@@ -71,13 +71,15 @@ fn older_checkpoints_that_a_job_kept_remain_fetchable_after_a_restart() {
 }
 
 #[test]
-fn input_replication_does_not_use_the_reserved_disk_space() {
+fn a_checkpoint_warns_of_an_input_whose_second_copy_fits_nowhere() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     let source = cluster.submit(&[], "head -c 48000000 /dev/zero >model");
     cluster.until_state(&source, "SUCCEEDED");
-    if !agent_on_small_disk(&mut cluster, "small", "50M") {
-        return skipped("input_replication_does_not_use_the_reserved_disk_space: needs root and mount namespaces");
+    if !agent_on_small_disk(&mut cluster, "small", "40M") {
+        return skipped(
+            "a_checkpoint_warns_of_an_input_whose_second_copy_fits_nowhere: needs root and mount namespaces",
+        );
     }
     cluster.until_ready(2);
     // The warning means that the input has no second copy.
@@ -149,6 +151,7 @@ fn a_checkpointed_job_keeps_its_input_after_the_source_node_is_removed() {
     let task = (array.parse::<u64>().unwrap() + 1).to_string();
     cluster.until("the task has saved", |cluster| !cluster.job(&task).attempts.is_empty());
     cluster.until_reason(&task, "HELD");
+    cluster.ares(&["node", "drain", "n1"]).ok();
     retire(&mut cluster, "n1");
     cluster.ares(&["release", &task]).ok();
     cluster.until_state(&task, "SUCCEEDED");

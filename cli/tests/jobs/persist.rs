@@ -346,6 +346,7 @@ fn changed_work_resumes_or_starts_over_as_its_user_says() {
         let again = cluster.ares(&[&["resubmit", job.as_str()][..], changes].concat()).ok();
         until_output(&cluster, again.out.trim(), wanted);
         cluster.ares(&["cancel", again.out.trim()]).ok();
+        cluster.until_state(again.out.trim(), "CANCELLED");
     }
     cluster.ares(&["resubmit", &job, "--resume", "--afresh"]).code(2);
 
@@ -361,6 +362,10 @@ fn changed_work_resumes_or_starts_over_as_its_user_says() {
 fn is_refused_as_changed(cluster: &Cluster, job: &str, changes: &[&str]) -> bool {
     let ran = cluster.ares(&[&["resubmit", "-o", "json", job, "--hold"], changes].concat());
     if ran.code == 0 {
+        // Only one unfinished job may continue a run.
+        let job = ran.json()["submitted"][0].to_string();
+        cluster.ares(&["cancel", &job]).ok();
+        cluster.until_state(&job, "CANCELLED");
         return false;
     }
     let refusal = ran.code(5).err;
@@ -525,14 +530,14 @@ fn each_array_task_has_its_own_persist_directory() {
 #[test]
 fn a_restart_without_persist_names_the_attempt_that_has_the_files() {
     let cluster = cluster_of(&["n1"]);
-    let options = ["--retries=1", "--retry-initial=1ms"];
+    let options = ["--retries=1", "--retry-initial=1ms", "--persist="];
     let [wrote, idle] = ["echo 1 >state;", ""].map(|write| {
         let job = cluster.submit(&options, &format!("[ $ARES_ATTEMPT = 1 ] || exit 0; {write} exit 1"));
         cluster.until_state(&job, "SUCCEEDED");
         job
     });
     for command in ["logs", "why"] {
-        cluster.ares(&[command, &wrote]).ok().shows(&["--persist", "--attempt 1"]);
+        cluster.ares(&[command, &wrote]).ok().shows(&["--attempt 1"]);
     }
     cluster.ares(&["fetch", &wrote, "state"]).refused(3, &["--attempt 1"]);
     assert_eq!(cluster.json(&["show", &idle])["checkpoint_warnings"], serde_json::json!([]));

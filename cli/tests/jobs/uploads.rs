@@ -24,7 +24,11 @@ fn each_attempt_gets_its_own_copy_of_the_upload() {
     for name in ["src/notes", "kept.bin", "ignored.bin", "env/pyvenv.cfg", ".git/config"] {
         write(&cluster, name, "original\n");
     }
-    let held = upload(&cluster, "submit", &["--hold", "--array", "0-1", "-D", "project/src", "--", "sh", "job.sh"]);
+    let held = upload(
+        &cluster,
+        "submit",
+        &["--hold", "--persist=", "--array", "0-1", "-D", "project/src", "--", "sh", "job.sh"],
+    );
     let held = held.ok().says(&["Uploaded 5 files", "without .git, env, ignored.bin."]);
     let (array, task) = (held.out.trim(), format!("{}_1", held.out.trim()));
     write(&cluster, "src/notes", "original\n");

@@ -106,16 +106,24 @@ fn within(dir: &Path) {
         assert_eq!(printed, format!("{name}\n{name} lab-of-{name}\n/home/{name}\n"), "its account, groups and home");
     }
 
-    let printed = of(alice, &["run", "--quiet", "--", "sh", "-c", "echo secret | tee kept; pwd"]);
-    let work = Path::new(printed.lines().last().expect("its directory"));
-    let attempt = work.parent().expect("above it").display().to_string();
+    let printed = of(alice, &["run", "--quiet", "--", "sh", "-c", "echo secret | tee kept; echo $ARES_ATTEMPT_DIR"]);
+    let attempt = printed.lines().last().expect("its directory");
     let read = |user| {
         let script = "cat \"$1/0/log\" || echo no log; cat \"$1/work/kept\" || echo no file";
-        of(user, &["run", "--quiet", "--", "sh", "-c", script, "sh", &attempt])
+        of(user, &["run", "--quiet", "--", "sh", "-c", script, "sh", attempt])
     };
     let (own, others) = (read(alice), read(bob));
     assert!(own.matches("secret\n").count() == 2 && !own.contains("no log"), "{own}");
     assert!(!others.contains("secret") && others.contains("no log") && others.contains("no file"), "{others}");
+
+    // A running job's directory is elsewhere, and stays closed whatever mode the job gives it.
+    let running = of(alice, &["submit", "--", "sh", "-c", "echo secret >kept; chmod -R a+rwx .; pwd -P; sleep 600"]);
+    cluster.until("it has opened its directory", |cluster| cluster.job(running.trim_end()).state == "RUNNING");
+    cluster.until("it has printed it", |_| !of(alice, &["logs", running.trim_end()]).is_empty());
+    let kept = format!("{}/kept", of(alice, &["logs", running.trim_end()]).trim_end());
+    let read = |user| of(user, &["run", "--quiet", "--", "sh", "-c", "cat \"$1\" || echo no file", "sh", &kept]);
+    assert!(read(alice).contains("secret") && !read(bob).contains("secret"));
+    of(alice, &["cancel", running.trim_end()]);
 
     // Through the agent it is the same.
     let job = of(alice, &["submit", "--", "sh", "-c", "echo secret | tee kept"]);

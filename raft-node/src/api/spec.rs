@@ -713,6 +713,7 @@ mod tests {
         // An upload, inputs and a persistent directory exclude a working directory.
         open.body.get_or_insert_default().persist.clear();
         open.body.get_or_insert_default().upload = None;
+        open.body.get_or_insert_default().parent = None;
         open.body.get_or_insert_default().inputs.clear();
         fixed.body.get_or_insert_default().cwd.clear();
         for requested in [open, fixed] {

@@ -475,9 +475,12 @@ pub struct JobInput {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub index: Option<u32>,
     /// The files are a version from the time of the submission.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub now: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
     /// Only the task with this index gets the files, directly at the path.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub same_index: bool,
 }
 

@@ -143,14 +143,14 @@ mod tests {
         fields.filter_map(|bytes| M::decode(&bytes[..]).ok()).filter(|message| *message != M::default())
     }
 
-    /// These requests have no `NeedsLevel`, so a leader of the previous release must know all their fields.
+    /// A leader of the previous release must know each field that `NeedsLevel` does not gate.
     fn assert_stored_by_previous_release(request: &impl std::fmt::Debug, body: Command) {
         let (_, stored) = EncodedCmd::new(&Cmd { request: None, actor: String::new(), body }).needs();
         assert!(stored <= vocabulary::release::FLOOR, "clients must gate {request:?}");
     }
 
     #[test]
-    fn no_setting_needs_a_gate_in_the_clients() {
+    fn every_new_setting_has_a_gate_in_the_clients() {
         let mut count = 0;
         for request in with_one_field::<v1::SetTenantRequest>() {
             assert_stored_by_previous_release(
@@ -164,8 +164,10 @@ mod tests {
             let order = request.order.as_ref().map(|_| "fifo".to_owned());
             let gpu_sharing = request.gpu_sharing.as_ref().map(|_| "off".to_owned());
             let request = v1::SetPolicyRequest { order, gpu_sharing, ..request };
-            let set = set_policy(request.clone()).unwrap();
-            assert_stored_by_previous_release(&request, Command::SetPolicy(Box::new(set)));
+            if api_model::request::NeedsLevel::new_field(&request).is_none() {
+                let set = set_policy(request.clone()).unwrap();
+                assert_stored_by_previous_release(&request, Command::SetPolicy(Box::new(set)));
+            }
             count += 1;
         }
         assert!(count >= 44, "only {count} fields were tried");
