@@ -224,8 +224,8 @@ fn a_managed_checkpoint_restores_the_same_tree_as_shared_storage() {
     }
     for rank in ["0", "1"] {
         let [shared, managed] = jobs.each_ref().map(|job| cluster.ares(&["logs", job, "--rank", rank]).ok());
-        let (_notice, tree) = managed.out.split_once('\n').unwrap();
-        assert_eq!(tree, shared.shows(&["named/latest:2"]).out);
+        let tree: Vec<&str> = managed.out.lines().filter(|line| !line.starts_with("ares: ")).collect();
+        assert_eq!(tree, shared.shows(&["named/latest:2"]).out.lines().collect::<Vec<_>>());
     }
 }
 

@@ -39,6 +39,9 @@ fn last_node(cluster: &Cluster, job: &str) -> String {
 /// Drains the node, waits until nothing needs it, and removes it with its disk.
 fn retire(cluster: &mut Cluster, node: &str) {
     cluster.ares(&["node", "drain", node]).ok();
+    cluster.until("nothing is left", |cluster| {
+        cluster.nodes().iter().any(|it| it.name == node && it.jobs_with_results > 0 && it.needs.is_empty())
+    });
     cluster.stop_agent(node);
     cluster.until("the node is removed", |cluster| {
         cluster.command(&["node", "remove", node]).output().unwrap().status.success()
@@ -104,8 +107,8 @@ fn a_directory_that_cannot_be_saved_holds_its_job_until_it_is_released() {
 #[test]
 fn a_drain_moves_the_last_copy_of_every_kind_of_result() {
     let mut cluster = cluster_of(&["n1"]);
-    let kinds = ["--nice=0", "--persist=", "--persist=.", "--array=3-3"];
-    let mut jobs = kinds.map(|kind| run(&cluster, &[kind], &format!("echo {kind} >result")));
+    let kinds = ["--nice=0", "--persist=", "--persist=.", "--array=3-4"];
+    let mut jobs = kinds.map(|kind| run(&cluster, &[kind], &format!("echo {kind} >result; : $ARES_TASK_INDEX")));
     jobs[3].push_str("_3");
     cluster.agent("n2", &[]);
     cluster.until_ready(2);

@@ -152,6 +152,7 @@ fn a_checkpointed_job_keeps_its_input_after_the_source_node_is_removed() {
     cluster.until("the task has saved", |cluster| !cluster.job(&task).attempts.is_empty());
     cluster.until_reason(&task, "HELD");
     cluster.ares(&["node", "drain", "n1"]).ok();
+    cluster.until("nothing is left", |cluster| needs(cluster, "n1") == json!([]));
     retire(&mut cluster, "n1");
     cluster.ares(&["release", &task]).ok();
     cluster.until_state(&task, "SUCCEEDED");

@@ -48,6 +48,7 @@ class Fields(TypedDict, total=False):
     no_requeue: bool
     nodelist: Sequence[str]
     nodes: int
+    parent: Mapping[str, int | str]
     priority: int
     priority_class: str
     rank_variables: bool

@@ -177,8 +177,8 @@ pub fn describe_needs(node: &v1::Node) -> Option<String> {
     }
     match node.jobs_with_results {
         0 => {}
-        1 => parts.push("the results of 1 job, which are not moved".to_owned()),
-        jobs => parts.push(format!("the results of {jobs} jobs, which are not moved")),
+        1 => parts.push("the directory of 1 job".to_owned()),
+        jobs => parts.push(format!("the directories of {jobs} jobs")),
     }
     (!parts.is_empty()).then(|| parts.join(", and "))
 }
