@@ -636,7 +636,7 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
     let (mut forgotten, mut acts, mut shared) = ([0; 3], 0, 0);
     let (mut reclaimed, mut failed_instances) = (0, 0);
     let (mut moved, mut resized) = (0, 0);
-    let mut released_copies = 0;
+    let mut stored_pins = 0;
     let mut missing: Vec<String> = Vec::new();
     // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
     for played in 0..4_000 {
@@ -656,7 +656,7 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
         forgotten[1] += meta.next_tenant as usize - world.state.tenants.len();
         forgotten[2] += meta.next_node as usize - 1 - nodes;
         let pins = world.state.checkpoints.iter().filter(|(_, set)| set.pin.is_some());
-        released_copies += pins.filter(|(_, set)| set.keeps_one_copy).count();
+        stored_pins += pins.filter(|(_, set)| set.saved().any(|version| version.bytes() > 0)).count();
         acts += world.state.last_audit_number();
         checkpoints += world.state.tasks.iter().filter(|(_, task)| task.value.checkpoint.is_some()).count();
         let failures = world.state.services.iter().filter_map(|(_, service)| service.failure.as_ref()?.job);
@@ -730,7 +730,7 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
             ("a failed instance of a service", failed_instances),
             ("a job moved to a tenant", moved),
             ("a resized reservation", resized),
-            ("a pin that gave up its second copy", released_copies),
+            ("a stored pin", stored_pins),
             ("room made", preempted),
             ("two leases on one GPU", shared),
             ("four checkpoints", checkpoints / 4),

@@ -29,8 +29,9 @@ impl Model {
             let (job, whole) = (&job.value, job.value.element().map_or(id, |element| element.array));
             self.seen.insert(whole);
             let Some(tenant) = state.tenants.get(&job.tenant) else { continue };
-            let expected =
-                sharing.iter().find(|it| it.name == tenant.name && !tenant.removed).is_some_and(|settings| {
+            // A log may lower the default role, which is the teammate's.
+            let expected = state.role_of(TEAMMATE) >= Role::User
+                && sharing.iter().find(|it| it.name == tenant.name && !tenant.removed).is_some_and(|settings| {
                     let lists = |name: &str| settings.members.iter().flatten().any(|member| member == name);
                     !self.private[&tenant.name].contains(&whole) && lists(TEAMMATE) && lists(state.user_name(job.user))
                 });
