@@ -23,8 +23,8 @@ use crate::sim::world::World;
 
 /// After this long, a user submits the job without the earlier job's files.
 const MAX_WAIT_US: u64 = 25_000_000;
-/// The submission that is not brief, in one seed of eight. It makes the run five minutes longer.
-const LONG_JOB: usize = 2;
+/// So many of the first submissions are not brief, in one seed of eight. They make the run five minutes longer.
+const LONG_JOBS: usize = 4;
 
 #[derive(Clone, Copy)]
 pub struct FollowUp {
@@ -64,7 +64,7 @@ impl World {
         let rng = &mut Rng::new(setup.seed, 2_000 + n as u64);
         let is_array = job.command.spec.array().is_some();
         let has_default = setup.has(Feature::DefaultPersist);
-        let is_long = has_default && n == LONG_JOB && setup.seed % 8 == 3 && !is_array;
+        let is_long = has_default && n < LONG_JOBS && setup.seed % 8 == 3 && !is_array;
         if is_long && !script.is_endless() {
             script.run_ms = BRIEF_JOB_MS + 5_000;
             job.command.spec.limit_ms = 0;
