@@ -376,6 +376,7 @@ fn set_file_fields(view: &mut v1::Job, state: &State, job: &Job, task: Option<&T
     if let Some(set) = state.checkpoints.get(&id) {
         view.checkpoint_snapshots = versions::view::versions(state, set);
         view.checkpoint_warnings = versions::view::warnings(state, id, set);
+        view.has_unsaved_files = set.is_unsaved;
     }
     if let Some((set, task)) = versions::persist::set_to_fetch(state, id).zip(task) {
         let attempts: Vec<&AttemptRow> = task.attempts.iter().collect();
