@@ -100,6 +100,17 @@ fn a_child_gets_the_upload_and_the_present_final_or_named_files_of_its_parent() 
 }
 
 #[test]
+fn a_read_only_input_of_a_child_is_copied_over_an_input_that_its_parent_changed() {
+    const PARENT: &str = r#"echo tuned >model/weights
+        ares submit --chdir . --input "$ARES_JOB_ID@now:model:ro" -- cat model/config model/weights 2>/dev/null"#;
+    let cluster = one_node();
+    let model = cluster.submit(&[], "mkdir model; echo config >model/config; echo base >model/weights");
+    let parent = cluster.submit(&["--input", &format!("{model}:model")], PARENT);
+    let child = output_of(&cluster, &parent);
+    assert_eq!(output_of(&cluster, child.trim()), "config\ntuned\n");
+}
+
+#[test]
 fn the_projects_upload_does_not_keep_a_job_from_being_a_child() {
     let cluster = one_node();
     fs::create_dir(cluster.path("project")).unwrap();

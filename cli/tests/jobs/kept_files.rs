@@ -122,6 +122,16 @@ fn a_drain_moves_the_last_copy_of_every_kind_of_result() {
 }
 
 #[test]
+fn the_input_of_a_waiting_job_leaves_the_only_node_that_its_source_allowed() {
+    let mut cluster = cluster_of(&["n1", "n2"]);
+    let source = run(&cluster, &["--nodelist=n1"], "echo 1 >result");
+    let reader = cluster.submit(&["--hold", "--input", &format!("{source}:result")], "grep 1 result");
+    retire(&mut cluster, "n1");
+    cluster.ares(&["release", &reader]).ok();
+    cluster.until_state(&reader, "SUCCEEDED");
+}
+
+#[test]
 fn a_node_with_the_only_copy_of_a_result_is_removed_only_once_it_is_confirmed_dead() {
     let mut cluster = cluster_of(&["n1"]);
     let node = last_node(&cluster, &run(&cluster, &[], "echo 1 >result"));

@@ -43,9 +43,9 @@ use crate::proposer::ProposeResult;
 use crate::replica::Replica;
 
 use audit::denied_calls;
+pub use jobs::own_directory::{begin_run, inherit_files};
 use jobs::{explain, feasibility};
 use nodes::leader_view;
-pub use jobs::own_directory::{begin_run, inherit_files};
 pub use proxy::ServiceListener;
 use security::job_permits;
 use server::quorum_monitor::QuorumMonitor;

@@ -477,7 +477,7 @@ impl Api {
         Err(error::refusal(reason::CONFLICT, message))
     }
 
-    /// Refuses to remove a node with the last copies of ended jobs' files, if a drain could still move them.
+    /// Refuses to remove a node with the last copies of ended jobs' files, unless no other node is in service.
     fn check_results_moved(&self, id: NodeId, name: &str) -> Result<(), Status> {
         let state = self.state_now();
         let inventory = self.inventory();
@@ -487,13 +487,15 @@ impl Api {
             return Ok(());
         }
         let needs = node_needs::needs(&state, &inventory, id);
-        let has_versions = needs.iter().any(|need| matches!(need.kind, Kind::Checkpoint | Kind::Capture));
-        if !has_versions && !inventory.has_unmoved_results(&state, id) {
-            return Ok(());
-        }
+        let whose = match needs.iter().find(|need| matches!(need.kind, Kind::Checkpoint | Kind::Capture)) {
+            Some(need) => format!("job {}", need.job),
+            None if inventory.has_unmoved_results(&state, id) => "finished jobs".to_owned(),
+            None => return Ok(()),
+        };
         let message = format!(
-            "{name} has the only copy of finished jobs' files: drain the node and run its agent until ares nodes shows \
-             nothing left there. If the node is lost, run ares node confirm-dead {name} first"
+            "{name} has the only copy of the files of {whose}: drain the node and run its agent until ares nodes shows \
+             nothing left there. Files of a job that allows no other node cannot move: fetch them, and run ares rm. To \
+             give up all that is left, run ares node confirm-dead {name} first"
         );
         Err(error::refusal(reason::CONFLICT, message))
     }

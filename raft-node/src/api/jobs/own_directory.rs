@@ -1,5 +1,7 @@
 //! Completes a submission that runs in its own directory: the directory persists, and a child gets its parent's files.
 
+use std::path::Path;
+
 use proto::{error, reason, v1};
 use statemachine::apply::request_digest;
 use statemachine::command::{Command, SubmitJob};
@@ -7,7 +9,7 @@ use statemachine::record::{Body, Run};
 use statemachine::spec::JobSpec;
 use statemachine::{JobId, State};
 use tonic::Status;
-use vocabulary::removal::EVERYTHING;
+use vocabulary::removal::{EVERYTHING, normalized};
 
 /// As in `JobSpec.explicit_options`.
 pub(in crate::api) const PERSIST_OPTION: &str = "persist";
@@ -63,6 +65,13 @@ pub fn inherit_files(state: &State, user: &str, submit: &mut SubmitJob) -> Resul
         )]));
     }
     let mut inputs = body.inputs_of_task(parent.element().map_or(0, |element| element.index));
+    for input in submit.body.inputs.iter_mut().filter(|input| input.job == id && input.read_only) {
+        // A mount would hide the files that the parent got there and did not change, which its version lacks.
+        if inputs.iter().any(|inherited| !inherited.read_only && overlap(&inherited.path, &input.path)) {
+            input.read_only = false;
+            input.replaces = true;
+        }
+    }
     submit.body.inputs.sort_by_key(|input| !input.replaces);
     inputs.append(&mut submit.body.inputs);
     if inputs.iter().filter(|input| input.task.is_none()).count() > crate::api::inputs::MAX_INPUTS {
@@ -71,6 +80,13 @@ pub fn inherit_files(state: &State, user: &str, submit: &mut SubmitJob) -> Resul
     submit.body.inputs = inputs;
     submit.body.upload.clone_from(&body.upload);
     Ok(())
+}
+
+/// Whether an inherited input has files at or below a read-only one, which is never all of a directory.
+fn overlap(one: &str, other: &str) -> bool {
+    let one = normalized(one);
+    let other = normalized(other);
+    one == EVERYTHING || Path::new(&one).starts_with(&other) || Path::new(&other).starts_with(&one)
 }
 
 fn too_many_inputs(parent: JobId) -> Status {

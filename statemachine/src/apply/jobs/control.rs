@@ -30,7 +30,12 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, control: &ControlJob) 
     };
     let tasks = if ranges.is_empty() { Vec::new() } else { affected_tasks((id, job), kind, &ranges)? };
     let has_effect = ranges.is_empty() || !tasks.is_empty();
-    let note = JobNote { kind, by: ownership::author_name(state, ctx.actor).to_owned(), reason: control.reason.clone(), tasks };
+    let note = JobNote {
+        kind,
+        by: ownership::author_name(state, ctx.actor).to_owned(),
+        reason: control.reason.clone(),
+        tasks,
+    };
     let notes = has_effect.then(|| job.notes_with(id, note)).transpose()?;
 
     let reply = match control.action {

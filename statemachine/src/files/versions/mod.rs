@@ -14,7 +14,7 @@ pub use report::{JobReport, ShardReport};
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, Token};
-use crate::record::{CheckpointSet, CheckpointVersion, Node, VersionId};
+use crate::record::{CheckpointSet, CheckpointVersion, Node, NodeFilter, VersionId};
 use crate::state::{Index, State};
 
 /// Copies of each shard of a durable version.
@@ -44,7 +44,11 @@ impl State {
 
     /// [`COPIES`], or 1 if no second node may store the set's files.
     pub fn required_copies(&self, set: &CheckpointSet) -> usize {
-        let is_allowed = |id| self.meta.level < 5 || self.may_store(set.allowed_nodes.as_ref(), &set.user, id);
+        self.possible_copies(set.allowed_nodes.as_ref(), &set.user)
+    }
+
+    fn possible_copies(&self, filter: Option<&NodeFilter>, user: &str) -> usize {
+        let is_allowed = |id| self.meta.level < 5 || self.may_store(filter, user, id);
         let nodes = self.nodes.iter().filter(|(id, node)| node.value.stores_checkpoints() && is_allowed(**id));
         nodes.take(COPIES).count().max(1)
     }

@@ -40,6 +40,19 @@ impl State {
         Some(record.value.node_filter())
     }
 
+    /// The filter of an unfinished reader of the same user, if the set's own allows no second copy and that one does. The
+    /// files go to the reader's nodes anyway, and must outlive a node that their job was tied to.
+    pub(super) fn filter_of_reader(&self, key: JobId, set: &CheckpointSet) -> Option<NodeFilter> {
+        let job = set.job(key);
+        let mut readers = self.index.inputs.range((job, JobId(0))..=(job, JobId(u64::MAX))).peekable();
+        if readers.peek().is_none() || self.may_still_run(key) || self.required_copies(set) == COPIES {
+            return None;
+        }
+        let readers = readers.filter_map(|(_, reader)| Some(&self.jobs.get(reader)?.value));
+        let own = readers.filter(|reader| reader.ended.is_none() && self.user_name(reader.user) == set.user);
+        own.map(Job::node_filter).find(|filter| self.possible_copies(Some(filter), &set.user) == COPIES)
+    }
+
     /// Whether the node may receive the files of a job that has this filter and this user.
     pub fn may_store(&self, filter: Option<&NodeFilter>, user: &str, node: NodeId) -> bool {
         let Some((filter, node)) = filter.zip(self.nodes.get(&node).map(|node| &node.value)) else { return false };

@@ -31,6 +31,11 @@ impl State {
                 set.persist = body.persistent_path();
             }
         }
+        if self.meta.level >= 7
+            && let Some(filter) = self.filter_of_reader(job, &set)
+        {
+            set.allowed_nodes = Some(filter);
+        }
         if !set.uncopied.is_empty() {
             let is_copied = set.saved().any(|version| set.is_final(version) && version.copies(|_| true) > 0);
             set.uncopied.retain(|node| !is_copied && self.nodes.contains(node));

@@ -352,9 +352,7 @@ impl Reason {
             Reason::CheckpointSyncing
             | Reason::FilesUnsaved { .. }
             | Reason::CheckpointAwaited { .. }
-            | Reason::CheckpointUnavailable { .. } => {
-                "HELD"
-            }
+            | Reason::CheckpointUnavailable { .. } => "HELD",
             Reason::LostNodes { .. } => "HELD",
             Reason::Quota { .. } => "QUOTA",
             Reason::Budget(_) => "BUDGET",
