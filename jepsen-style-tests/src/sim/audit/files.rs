@@ -112,10 +112,9 @@ impl World {
             (Command::ReportCheckpoints { node, reports }, _) if is_alone => {
                 reports.iter().for_each(|report| self.note_unsaved(state, *node, report));
             }
-            (Command::Release { job }, _) => {
-                if self.audit.log.files.unsaved.remove(job) {
-                    self.sometimes.hit(UNSAVED_RELEASED);
-                }
+            (Command::Release { job }, _) if self.audit.log.files.unsaved.contains(job) => {
+                self.audit.log.files.unsaved.remove(job);
+                self.sometimes.hit(UNSAVED_RELEASED);
             }
             _ => {}
         }
@@ -174,7 +173,8 @@ impl World {
         for (pin, keys) in model.readers.get(&state.body_id(job)).cloned().unwrap_or_default() {
             let is_listed = state.checkpoints.get(&pin).is_some_and(|set| set.saved().next().is_some());
             let is_stored = |key| self.has_copy(key, None) || self.audit.files.lost_to_power_cuts.contains(key);
-            if !(is_listed && keys.iter().all(is_stored)) && !self.has_lost_disk() {
+            let is_readable = is_listed && keys.iter().all(is_stored);
+            if !is_readable && !self.has_lost_disk() {
                 let detail = format!("job {job} cannot read {keys:?} of {:?}", state.checkpoints.get(&pin));
                 return self.violate("pin_readable", detail);
             }
