@@ -110,6 +110,23 @@ fn a_read_only_input_of_a_child_is_copied_over_an_input_that_its_parent_changed(
     assert_eq!(output_of(&cluster, child.trim()), "config\ntuned\n");
 }
 
+/// Each link moves one file, fails, and has submitted the next link, which waits for its end.
+#[test]
+fn a_chain_of_children_keeps_each_deletion_and_can_be_resubmitted() {
+    const LINK: &str = r#"[ -e first ] || { : >first; rm code; mkdir todo done; touch todo/a todo/b; is_first=1; }
+        [ -n "$is_first" ] || [ ! -e todo/a ] || { mv todo/a done; is_second=1; }
+        [ -n "$is_first$is_second" ] || exec echo $(ls -d code todo/* done/* 2>/dev/null)
+        ares submit --retries=0 --after "afterany:$ARES_JOB_ID" -- sh -e parent.sh 2>/dev/null; exit 1"#;
+    let cluster = one_node();
+    let mut link = submit_parent(&cluster, LINK);
+    for _ in 0..2 {
+        link = until_lines(&cluster, &link, 1).remove(0);
+    }
+    assert_eq!(output_of(&cluster, &link), "done/a todo/b\n");
+    let again = cluster.ares(&["resubmit", &link]).ok();
+    assert_eq!(output_of(&cluster, again.out.trim()), "done/a todo/b\n");
+}
+
 #[test]
 fn the_projects_upload_does_not_keep_a_job_from_being_a_child() {
     let cluster = one_node();

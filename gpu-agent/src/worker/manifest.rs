@@ -6,7 +6,7 @@ use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufWriter, Read, Seek, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use proto::v1;
 use rustix::fs::OFlags;
@@ -16,13 +16,16 @@ use crate::sys::dir_tree;
 
 /// In the attempt's directory.
 pub const FILE: &str = "upload-manifest";
-/// Its name once the attempt is sealed. It is kept only if it has restored entries.
+/// Its name once the attempt is sealed. It is kept only if it has restored entries, or lists deletions.
 pub const SEALED_FILE: &str = "restored-manifest";
 const RESTORED_PREFIX: &[u8] = b"restored:";
 const EARLIER_PREFIX: &[u8] = b"earlier:";
 pub const ORIGIN_PREFIX: &[u8] = b"origin:";
 const TREE_PREFIX: &[u8] = b"tree:";
 const MOUNT_POINT_PREFIX: &[u8] = b"mount ";
+const MISSING_PREFIX: &[u8] = b"missing ";
+/// Ends the list of the paths that were missing when the attempt ended. Only then may staged files be pruned.
+const END_OF_MISSING: &[u8] = b"missing:end\0";
 const MAX_BYTES: u64 = 128 << 20;
 
 /// A fingerprint, a space, the relative path and a NUL.
@@ -44,6 +47,11 @@ pub fn directory_entry(path: &Path) -> Vec<u8> {
 /// A staged path that the restore deleted.
 pub fn deleted_entry(path: &Path) -> Vec<u8> {
     [b"deleted ".as_slice(), path.as_os_str().as_bytes(), b"\0"].concat()
+}
+
+/// A staged or restored path that the ended attempt's directory lacked.
+fn missing_entry(path: &Path) -> Vec<u8> {
+    [MISSING_PREFIX, path.as_os_str().as_bytes(), b"\0"].concat()
 }
 
 /// A restored path at which other nodes of the gang have other contents. It counts as written even while it is unchanged,
@@ -84,6 +92,12 @@ impl Manifest {
     pub fn open(path: &Path) -> io::Result<File> {
         // A job with the agent's own account can put a link or a pipe in its place.
         File::options().read(true).custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed()).open(path)
+    }
+
+    /// Like [`Self::open`], for [`Self::record_missing`].
+    pub fn open_to_append(path: &Path) -> io::Result<File> {
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+        File::options().read(true).append(true).custom_flags(flags).open(path)
     }
 
     pub fn read(file: File) -> Self {
@@ -146,7 +160,35 @@ impl Manifest {
     }
 
     pub fn was_deleted(&self, path: &Path) -> bool {
-        self.0.contains(&deleted_entry(path))
+        self.0.contains(&deleted_entry(path)) || self.0.contains(&missing_entry(path))
+    }
+
+    /// The staged and restored paths that the attempt has deleted. The directory must not have been pruned, unless
+    /// [`Self::record_missing`] came first.
+    pub fn missing_paths(&self, work: &WorkDir) -> Vec<PathBuf> {
+        if self.has_recorded_missing() {
+            let entries = self.0.iter().filter(|entry| entry.starts_with(MISSING_PREFIX));
+            return entries.filter_map(|entry| path_of(entry)).map(Path::to_owned).collect();
+        }
+        let is_missing = |path: &&Path| {
+            let opened = work.file(path, OFlags::PATH | OFlags::NOFOLLOW);
+            opened.is_err_and(|error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory))
+        };
+        self.paths_and_parents().into_iter().filter(is_missing).map(Path::to_owned).collect()
+    }
+
+    pub fn has_recorded_missing(&self) -> bool {
+        self.0.contains(END_OF_MISSING)
+    }
+
+    /// Appends the [`Self::missing_paths`] to the manifest's file, once.
+    pub fn record_missing(&self, missing: &[PathBuf], mut file: &File) -> io::Result<()> {
+        if self.has_recorded_missing() {
+            return Ok(());
+        }
+        let mut entries: Vec<u8> = missing.iter().flat_map(|path| missing_entry(path)).collect();
+        entries.extend(END_OF_MISSING);
+        file.write_all(&entries)
     }
 
     /// The [`origin_entry`], or nothing.

@@ -24,6 +24,8 @@ pub struct Seal {
     pub manifest: Option<PathBuf>,
     /// The absolute paths by which the job knew `dir`.
     pub aliases: Vec<PathBuf>,
+    /// The node has rebooted since the attempt began, so a missing file need not have been deleted by the job.
+    pub may_be_incomplete: bool,
 }
 
 impl Operation for Seal {
@@ -31,11 +33,11 @@ impl Operation for Seal {
     const CLASS: Class = Class::Sync;
     /// The directory, its parent, and the manifest.
     type Handles = (OwnedFd, File, Option<File>);
-    /// Whether to keep the manifest, because `--input` needs it to recognize restored files.
+    /// Whether to keep the manifest, because `--input` needs it to recognize restored and deleted files.
     type Output = bool;
 
     fn open(&self) -> io::Result<Self::Handles> {
-        let manifest = self.manifest.as_ref().and_then(|path| Manifest::open(path).ok());
+        let manifest = self.manifest.as_ref().and_then(|path| Manifest::open_to_append(path).ok());
         let dir = dir_tree::open_dir(&self.dir)?;
         Ok((dir, File::open(self.dir.parent().unwrap_or(&self.dir))?, manifest))
     }
@@ -43,11 +45,17 @@ impl Operation for Seal {
     fn run(self, (dir, parent, manifest): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
         let mut keeps_manifest = false;
         if let Some(manifest) = manifest {
-            delete_disposable(&WorkDir::results(dir.try_clone()?, None));
             let work = WorkDir::results(dir.try_clone()?, Some(manifest.try_clone()?)).with_aliases(self.aliases);
+            let staged = work.manifest().ok_or(io::ErrorKind::NotFound)?;
+            // A child that reads these results must not get back what the job deleted, and pruning hides what that was.
+            let is_unknown = self.may_be_incomplete && !staged.has_recorded_missing();
+            let missing = if is_unknown { Vec::new() } else { staged.missing_paths(&work) };
             // Files that stay only cost space.
-            let _ = prune(&work, &self.dir);
-            keeps_manifest = work.manifest().is_some_and(Manifest::has_restored);
+            if staged.record_missing(&missing, &manifest).is_ok() {
+                delete_disposable(&WorkDir::results(dir.try_clone()?, None));
+                let _ = prune(&work, &self.dir);
+            }
+            keeps_manifest = staged.has_restored() || !missing.is_empty();
             if keeps_manifest {
                 manifest.sync_all()?;
             }

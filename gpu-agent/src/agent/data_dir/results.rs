@@ -30,10 +30,11 @@ impl Attempts {
         // The capture after the exit must be able to tell what the job deleted from what is removed here.
         let only_syncs = block_in_place(|| self.path_to_capture(token)).is_some();
         let aliases = block_in_place(|| self.work_names(token));
+        let may_be_incomplete = block_in_place(|| !self.read_record(token).is_ok_and(|it| it.boot == self.boot()));
         let mut tries = 1;
         let keeps_manifest = loop {
             let manifest = (!only_syncs).then(|| manifest.clone());
-            let seal = Seal { dir: self.home(token), manifest, aliases: aliases.clone() };
+            let seal = Seal { dir: self.home(token), manifest, aliases: aliases.clone(), may_be_incomplete };
             match self.workers().run(&owner, seal).await {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && tries < MAX_TRIES => tries += 1,
                 result => break result?,

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fs::Metadata;
-use std::io;
+use std::fs::{File, Metadata};
+use std::io::{self, Seek};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -19,9 +19,11 @@ use crate::worker::work_dir::{Entry, WorkDir};
 
 /// Returns whether the source is a single file that the attempt wrote. `ENOENT` means that it does not exist.
 pub(super) fn for_each(source: &Source, (root, manifest): Handles, visit: Visitor<'_>) -> io::Result<bool> {
-    let work = WorkDir::results(root, manifest);
+    let work = WorkDir::results(root, manifest.as_ref().map(File::try_clone).transpose()?);
+    let mut deleted = deleted_paths(&work, manifest)?;
+    deleted.retain(|path| source.path == Path::new(".") || path.starts_with(&source.path));
     let (paths, walked, count) = Default::default();
-    let mut selection = Selection { source, work, paths, walked, count };
+    let mut selection = Selection { source, work, deleted, paths, walked, count };
     selection.count.add(Path::new(index::FILE))?;
     let has_restored = selection.work.manifest().is_some_and(Manifest::has_restored);
     let is_file = match selection.add_named() {
@@ -32,9 +34,20 @@ pub(super) fn for_each(source: &Source, (root, manifest): Handles, visit: Visito
     Ok(selection.emit(visit)? && is_file)
 }
 
+/// The paths of the upload and inputs that the attempt has deleted.
+fn deleted_paths(work: &WorkDir, manifest: Option<File>) -> io::Result<Vec<PathBuf>> {
+    let Some((staged, mut file)) = work.manifest().zip(manifest) else { return Ok(Vec::new()) };
+    let missing = staged.missing_paths(work);
+    // A seal may have begun to prune meanwhile. It has then recorded the paths.
+    file.rewind()?;
+    let latest = Manifest::read(file);
+    Ok(if latest.has_recorded_missing() { latest.missing_paths(work) } else { missing })
+}
+
 struct Selection<'a> {
     source: &'a Source,
     work: WorkDir,
+    deleted: Vec<PathBuf>,
     /// Includes their parents, none of which is a link.
     paths: BTreeSet<PathBuf>,
     /// The directories whose content is selected.
@@ -96,7 +109,8 @@ impl Selection<'_> {
     /// Returns whether the attempt wrote all files and links.
     fn emit(&self, visit: Visitor<'_>) -> io::Result<bool> {
         let restored = self.work.manifest().map(Manifest::restored_paths).unwrap_or_default();
-        let (mut records, mut is_all_written) = (Vec::new(), true);
+        let mut records = self.work.manifest().map(Manifest::origin).unwrap_or_default().to_vec();
+        let mut is_all_written = true;
         for path in self.paths.iter().filter(|path| !path.as_os_str().is_empty() && !path.starts_with(index::FILE)) {
             let (mut meta, link) = match self.inspect(path) {
                 // The attempt is being sealed.
@@ -120,7 +134,7 @@ impl Selection<'_> {
             records.extend(Record::new(if is_written { State::Written } else { State::Unchanged }, &meta).encode(path));
             visit(path, item)?;
         }
-        for path in restored {
+        for path in restored.into_iter().chain(self.deleted.iter().map(PathBuf::as_path)) {
             if self.inspect(path).is_err() {
                 records.extend(Record::DELETED.encode(path));
             }

@@ -214,7 +214,10 @@ impl Trees {
 
     pub async fn sync_tree(&self, dir: PathBuf) -> io::Result<()> {
         let owner = block_in_place(|| Owner::of_dir(&dir))?;
-        self.attempts().workers().run(&owner, Seal { dir, manifest: None, aliases: Vec::new() }).await?;
+        self.attempts()
+            .workers()
+            .run(&owner, Seal { dir, manifest: None, aliases: Vec::new(), may_be_incomplete: false })
+            .await?;
         block_in_place(|| sync_dir(self.attempts().root()))
     }
 

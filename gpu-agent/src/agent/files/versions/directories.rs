@@ -28,7 +28,7 @@ use crate::ipc::record::{Cause, Exit, ExitRecord, Outcome, is_gone};
 use crate::sys::disk_space::DiskSpace;
 use crate::worker::transfer::{FindUnsaved, Prune};
 
-/// The extension of lists that 0.6.0 kept, to delete an attempt's earlier saves when the disk was low.
+/// The extension of lists that the previous release kept, to delete an attempt's earlier saves when the disk was low.
 const EARLIER: &str = "earlier";
 /// In the directory of an attempt that has lost its checkpoint files.
 const PRUNED: &str = "pruned";
