@@ -61,6 +61,18 @@ fn a_retry_finds_its_files_unless_persistence_is_turned_off() {
 }
 
 #[test]
+fn a_brief_attempt_that_is_lost_with_its_shim_keeps_its_files() {
+    let cluster = cluster_of(&["n1"]);
+    let job =
+        cluster.submit(&["--retries=0"], "[ $ARES_ATTEMPT = 1 ] || exec cat saved; echo kept | tee saved; sleep 600");
+    until_output(&cluster, &job, "kept");
+    let pid = cluster.path(&format!("n1/attempts/{}/0/pid", cluster.job(&job).token));
+    let pid = fs::read_to_string(pid).unwrap().split_whitespace().next().unwrap().parse().unwrap();
+    rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), rustix::process::Signal::KILL).unwrap();
+    cluster.until_state(&job, "SUCCEEDED");
+}
+
+#[test]
 fn a_brief_job_gets_a_version_only_when_a_resubmission_continues_it() {
     const SCRIPT: &str = "pwd -P >>paths; echo has $(wc -l <paths) in $(uniq paths | wc -l); [ $(wc -l <paths) = 2 ]";
     let cluster = cluster_of(&["n1"]);

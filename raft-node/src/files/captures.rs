@@ -4,7 +4,7 @@
 //! changes them there, so a version can be taken whenever something needs it.
 
 use statemachine::command::{CaptureFiles, CapturePurpose};
-use statemachine::record::{AttemptRow, Job, VersionId};
+use statemachine::record::{AttemptRow, Job, VerdictKind, VersionId};
 use statemachine::storage::StateImage;
 use statemachine::{Command, JobId, NodeId, State, TaskKey, Token};
 use vocabulary::removal::{EVERYTHING, is_removed};
@@ -30,7 +30,7 @@ pub struct Results {
     pub id: JobId,
     pub job: Job,
     pub origin: Origin,
-    /// Its last attempt reported files, which it does only if it did not succeed.
+    /// Its last attempt reported files, which it does only if it did not succeed, or was lost without a report.
     pub left_files: bool,
     persists_everything: bool,
 }
@@ -56,7 +56,7 @@ impl Results {
             return Some(None);
         }
         let origin = Origin::from(last);
-        let left_files = last.consumed.left_files;
+        let left_files = last.consumed.left_files || last.verdict == VerdictKind::Lost;
         Some(Some(Self { id, job, origin, left_files, persists_everything: persist == EVERYTHING }))
     }
 

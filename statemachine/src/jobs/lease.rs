@@ -225,7 +225,7 @@ impl State {
         let Some(next) = transition::next(phase, Trigger::Close { verdict: verdict.kind, facts }) else { return };
         let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
         self.book_attempt(lease, verdict.kind, outcome);
-        self.request_exit_version(ctx, token, lease, outcome.is_none());
+        self.request_exit_version(ctx, token, lease, verdict.kind, outcome.is_none());
         let cause = self.write_attempt(token, lease, &verdict, evidence, &next);
         self.record_gpu_time(lease);
         if next.burns != Some(AttemptCounter::Refused) {

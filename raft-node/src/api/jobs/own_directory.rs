@@ -72,6 +72,12 @@ pub fn inherit_files(state: &State, user: &str, submit: &mut SubmitJob) -> Resul
             input.replaces = true;
         }
     }
+    // A resubmission of the child would otherwise wait for a success that never comes.
+    for after in parent.spec.failures_accepted(&inputs) {
+        if submit.spec.after().iter().all(|own| own.job != after.job) {
+            submit.spec.terms.get_or_insert_default().after.push(after);
+        }
+    }
     submit.body.inputs.sort_by_key(|input| !input.replaces);
     inputs.append(&mut submit.body.inputs);
     if inputs.iter().filter(|input| input.task.is_none()).count() > crate::api::inputs::MAX_INPUTS {

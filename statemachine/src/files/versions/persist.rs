@@ -8,7 +8,7 @@ use vocabulary::checkpoint::BRIEF_JOB_MS;
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, Token};
-use crate::record::VerdictKind::{LaunchJob, LaunchNode};
+use crate::record::VerdictKind::{self, LaunchJob, LaunchNode};
 use crate::record::{
     CheckpointSet, CheckpointVersion, Lease, LeasePhase, Part, PersistTrigger, Shard, ShardContent, VersionId,
 };
@@ -52,20 +52,32 @@ impl State {
     }
 
     /// Whether the attempt's files can do without a version for now. A version costs ten times as much as a short task.
-    fn is_brief(&self, lease: &Lease, runs_again: bool) -> bool {
+    fn is_brief(&self, lease: &Lease, verdict: VerdictKind, runs_again: bool) -> bool {
         let ran_ms = lease.began_ms().map_or(0, |began_ms| self.meta.real_ms().saturating_sub(began_ms));
         let nodes: Vec<NodeId> = lease.parts.iter().map(|part| part.node).collect();
         // An older agent does not say whether a persistent directory has files.
-        let may_have_files = lease.consumed.left_files || !self.captures_on_demand(&nodes);
+        // Nor does any agent, if the attempt was lost. A silent node is not waited for, since so little work is at stake.
+        let is_unreported = verdict == VerdictKind::Lost && nodes.iter().all(|node| self.serves_checkpoints(*node));
+        let may_have_files = lease.consumed.left_files || is_unreported || !self.captures_on_demand(&nodes);
         !self.may_resume_from_directory(lease.task.job) && ran_ms < BRIEF_JOB_MS && !(runs_again && may_have_files)
     }
 
     /// Call this before the task moves on, so that the job is never schedulable in between.
-    pub(crate) fn request_exit_version(&mut self, ctx: &mut Ctx<'_>, token: Token, lease: &Lease, runs_again: bool) {
+    pub(crate) fn request_exit_version(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        token: Token,
+        lease: &Lease,
+        verdict: VerdictKind,
+        runs_again: bool,
+    ) {
         let job = lease.task.job;
         // A start that is reported after its timeout leaves the verdict of a failed launch, although the job ran.
         let is_known_to_have_run = self.meta.level >= 6 && has_reported_run(lease);
-        if !self.persists(job) || !(is_known_to_have_run || may_have_run(lease)) || self.is_brief(lease, runs_again) {
+        if !self.persists(job)
+            || !(is_known_to_have_run || may_have_run(lease))
+            || self.is_brief(lease, verdict, runs_again)
+        {
             return;
         }
         let set = self.checkpoints.get(&job).cloned().or_else(|| self.empty_checkpoint_set(job));
