@@ -138,7 +138,7 @@ def test_files_are_read_as_they_are_now_and_removed_by_filters(cluster: Cluster)
     trainer = cluster.submit(["sh", "-c", "echo 1 >model; echo saved; sleep 600"], name="pinned")
     assert next(trainer.logs(follow=True)) == "saved\n"
     reader = cluster.submit(["cat", "model"], inputs=[f"{trainer.id}@now:model:ro"], persist=False)
-    assert (reader.wait(SOON)["persist"], list(reader.logs())) == ("", ["1\n"])
+    assert (reader.wait(SOON)["persist"], list(reader.logs())) == (None, ["1\n"])
     trainer.cancel()
     trainer.wait(SOON)
     with pytest.raises(Refused, match="no filter"):

@@ -63,5 +63,5 @@ fn contradictory_inputs_and_parents_are_refused_by_their_field() {
     let job = json!({ "command": ["true"], "inputs": same_index, "array": [[1, 1]], "persist": "" });
     let id = parsed(&ask(&cluster, "POST /v1/jobs", &job.to_string(), 201))["id"].to_string();
     let shown = get(&cluster, &format!("/v1/jobs/{id}"));
-    assert_eq!([&shown["inputs"][0]["index"], &shown["persist"]], [&json!(1), &json!("")]);
+    assert_eq!([&shown["inputs"][0]["index"], &shown["persist"]], [&json!(1), &json!(null)]);
 }

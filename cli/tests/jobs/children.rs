@@ -128,6 +128,18 @@ fn a_chain_of_children_keeps_each_deletion_and_can_be_resubmitted() {
 }
 
 #[test]
+fn a_child_that_names_a_path_where_its_parents_nodes_differ_fails() {
+    const PARENT: &str = r#"mkdir out; echo $RANK >out/shard; [ $RANK = 1 ] ||
+        ares submit --retries=0 --chdir . --input "$ARES_JOB_ID:out" -- cat out/shard 2>/dev/null"#;
+    let mut cluster = one_node();
+    cluster.agent("n2", &[]);
+    cluster.until_ready(2);
+    let parent = cluster.submit(&["--nodes=2"], PARENT);
+    cluster.until_state(&parent, "SUCCEEDED");
+    cluster.until_state(cluster.ares(&["logs", &parent, "--rank=0"]).ok().out.trim(), "FAILED");
+}
+
+#[test]
 fn the_projects_upload_does_not_keep_a_job_from_being_a_child() {
     let cluster = one_node();
     fs::create_dir(cluster.path("project")).unwrap();
@@ -169,12 +181,12 @@ fn each_task_reads_the_files_of_its_own_index() {
 #[test]
 fn persistence_stays_off_in_a_resubmission_with_other_options() {
     let cluster = Cluster::start();
-    for (options, persist) in [(&[][..], Value::Null), (&["--persist="], json!(""))] {
+    for (options, is_off) in [(&[][..], false), (&["--persist="], true)] {
         let job = cluster.submit(options, "true");
         cluster.ares(&["cancel", &job]).ok();
         let again = cluster.ares(&["resubmit", &job, "--name=again", "--upload="]).ok();
         for job in [job.as_str(), again.out.trim()] {
-            assert_eq!(cluster.json(&["show", job])["persist"], persist);
+            assert_eq!(cluster.job(job).spec.unwrap().explicit_options == ["persist"], is_off);
         }
     }
 }

@@ -147,7 +147,8 @@ fn a_checkpointed_job_keeps_its_input_after_the_source_node_is_removed() {
     }
     cluster.until_ready(3);
     let source = cluster.submit(&["--nodes=2", "--nodelist=n1,n2"], "mkdir base; echo $RANK >base/$RANK");
-    let array = cluster.submit(&["--array=0-0", "--retries=0", "--input", &format!("{source}:base")], SCRIPT);
+    let array =
+        cluster.submit(&["--array=0-0", "--retries=0", "--persist=", "--input", &format!("{source}:base")], SCRIPT);
     let task = (array.parse::<u64>().unwrap() + 1).to_string();
     cluster.until("the task has saved", |cluster| !cluster.job(&task).attempts.is_empty());
     cluster.until_reason(&task, "HELD");

@@ -14,7 +14,6 @@ use super::format::{Timestamp, gpu_share, non_empty, non_zero, token};
 use super::note::JobNote;
 use super::retention::files_date;
 use super::run_time::{Ran, gpu_ms};
-use crate::request::site_defaults::is_persist_off;
 
 /// A job, as in `ares show JOB -o json` but without the location of its output.
 #[derive(Serialize, JsonSchema)]
@@ -180,8 +179,7 @@ pub struct Job {
     pub inputs: Vec<JobInput>,
     /// The job from whose own directory it was submitted.
     pub parent: Option<ParentJob>,
-    /// The directory that every attempt finds as the last one left it; `.` = all results, and empty = none. Null is the
-    /// cluster's default, which is all results for a job in its own directory.
+    /// The directory that the job asked to keep from one attempt to the next; `.` = all results. Null if it named none.
     pub persist: Option<String>,
     /// Digest of the upload that it runs in.
     pub upload: Option<String>,
@@ -425,7 +423,7 @@ impl Job {
             gpu_ids: if gpu_indexes { "index" } else { "uuid" },
             rank_variables: !no_rank_variables,
             auto_rank_variables,
-            persist: if job.spec.as_ref().is_some_and(is_persist_off) { Some(persist) } else { non_empty(&persist) },
+            persist: non_empty(&persist),
             signal_scope: if signal_scope.is_empty() { "auto".to_owned() } else { signal_scope },
             batch_signal,
             once: attached.once,

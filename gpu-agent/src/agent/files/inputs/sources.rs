@@ -100,8 +100,10 @@ impl Inputs<'_> {
     }
 
     async fn merge_shard(&self, input: &v1::JobInput, shard: Temporary, merged: &Temporary) -> Result<(), TreeError> {
-        // A child has not chosen its parent's paths, so it cannot avoid those that several nodes wrote.
-        let strategy = if input.replaces { Strategy::Shards } else { Strategy::InputShards };
+        // A child that gets all of its parent's files cannot avoid those that several nodes wrote, such as their logs.
+        let is_whole_parent =
+            input.replaces && vocabulary::removal::normalized(&input.path) == vocabulary::removal::EVERYTHING;
+        let strategy = if is_whole_parent { Strategy::Shards } else { Strategy::InputShards };
         match self.trees.merge(self.owner, shard, merged.dir(), strategy).await {
             Err(TreeError::Conflict(path)) => Err(TreeError::Failed(format!(
                 "two nodes of job {0} wrote different files at {path}; name only other paths, or get one node's file \

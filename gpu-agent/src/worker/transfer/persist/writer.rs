@@ -93,8 +93,10 @@ impl<'a> Writer<'a> {
         let mut bytes = 0u64;
         for &(position, stamp) in &listing.files {
             let entry = &listing.entries[position];
+            let recorded = &self.request.source.path;
             let is_recorded = matches!(self.request.moment, Moment::Now)
-                && as_path(&entry.path).starts_with(&self.request.source.path);
+                && !recorded.as_os_str().is_empty()
+                && as_path(&entry.path).starts_with(recorded);
             if !is_recorded && self.known_digest(entry, stamp).is_none() {
                 bytes = bytes.saturating_add(catalog::data_bytes(entry));
             }
