@@ -62,7 +62,7 @@ class IdleJob:
         # It keeps the job off the target. --nodelist or a drain would keep the copy from there too.
         self.start(f"--nodelist={TARGET}", "--gpus=8")
         self.job = self.start("--gpus=1", *options)
-        self.work = bed.dir / SOURCE / Path(self.shell("pwd -P")).relative_to(bed.data_dir(SOURCE))
+        self.work = bed.dir / SOURCE / Path(self.shell("echo $ARES_ATTEMPT_DIR/work")).relative_to(bed.data_dir(SOURCE))
         config = bed.dir / "rsyncd.conf"
         config.write_text(f"[work]\npath = {self.work}\nuid = root\nuse chroot = no\n")
         daemon = 'exec rsync --daemon --no-detach --config="$0" </dev/null'
@@ -84,7 +84,7 @@ class IdleJob:
 
 class ManagedBenchmark(IdleJob):
     def __init__(self, bed: Testbed, mib: int) -> None:
-        super().__init__(bed)
+        super().__init__(bed, "--persist=")
         self.shell(f"head -c {mib}M /dev/urandom >weights")
 
     def timed_in_job(self, command: str) -> float:
