@@ -213,9 +213,9 @@ def preempted_with_upload(lab: Lab) -> None:
 @JOURNEY.step
 def preempted_without_persist(lab: Lab) -> None:
     ann = lab.users["ann"].project("afresh")
-    job = preempt(lab, ann, "--upload -- python3 fit.py --pause")
+    job = preempt(lab, ann, "--upload --persist= -- python3 fit.py --pause")
     equal(fetch_model(ann, job), model(first_step=0), "the model")
-    contains(ann.run(f"ares logs {job} 2>&1"), "--persist")
+    contains(ann.run(f"ares logs {job} 2>&1"), f"ares fetch {job} --attempt 1")
 
 
 @JOURNEY.step
@@ -361,7 +361,7 @@ def json_for_scripts(lab: Lab) -> None:
     equal(ann.json(submit)["id"], job, "the job of a repeated request")
     equal(ann.json(f"why {job}")["code"], "HELD", "the reason")
     require(job in [it["id"] for it in ann.json("queue --me")], "the job is not in the queue")
-    for command in (f"update {job} --time-limit 1h", f"hold {job}", f"release {job}", "nodes", "share"):
+    for command in (f"update {job} --time-limit 1h", f"hold {job}", f"release {job}", "nodes", "report share"):
         ann.json(command)
     equal([it["result"]["outcome"] for it in ann.json(f"wait {job}")], ["SUCCEEDED"], "the outcome")
     equal(ann.json("history --me")[0]["id"], job, "the newest job in the history")

@@ -282,6 +282,8 @@ def checkpoint_limit(lab: Lab) -> None:
     codes = dict(re.findall(r"^exit (\d):(\d+)$", ann.run(f"ares logs {job}"), re.MULTILINE))
     require(codes["1"] == "0" != codes["8"], f"the exit codes by size are {codes}")
     equal([(it["path"], it["copies"]) for it in ann.job(job)["checkpoint_snapshots"]], [("1", 2)], "the checkpoints")
+    # Its directory is too large to copy, so a later drain of its node would never finish.
+    ann.run(f"ares cancel {job}; ares wait {job}; ares rm {job}")
 
 
 @JOURNEY.step
