@@ -15,6 +15,7 @@ from clusters import ARES, SOON, Site
 
 PRELUDE = """
 put() { for file; do mkdir -p "$(dirname "$file")"; echo "# $file" >"$file"; done; }
+key() { mkdir -p "$(dirname "$2")"; printf -- '-----BEGIN %s KEY-----\\nAAAA\\n' "$1" >"$2"; }
 commit() { git init -q; git add -A; git -c user.name=a -c user.email=a@example.invalid commit -qm a --allow-empty; }
 """
 LIST = """sh -c 'find * -type f | LC_ALL=C sort'"""
@@ -53,6 +54,16 @@ FIXTURES = {
     ),
     "repository above": Fixture("put a.log; (cd ..; commit; echo '*.log' >.gitignore); put b.log", LIST, "echo a.log"),
     "env template": Fixture("put .env.example; commit; put .env.sample", "ls -A", "echo .env.example"),
+    "credentials": Fixture(
+        "put .netrc a/.aws/credentials a/.aws/config a/.kube/config a/config .cache/huggingface/token token\n"
+        "key 'OPENSSH PRIVATE' .ssh/id_ed25519; key 'RSA PRIVATE' deploy.pem; key PRIVATE account.json\n"
+        "key PUBLIC public.pem; key PRIVATE parser.py",
+        "sh -c 'find . -type f | LC_ALL=C sort'",
+        "echo ./a/.aws/config ./a/config ./parser.py ./public.pem ./token",
+    ),
+    "named key": Fixture("key PRIVATE tls.key", "cat tls.key", refusal="!/tls.key"),
+    "tracked key": Fixture("key PRIVATE tls.key; commit", warning="tls.key"),
+    "included key": Fixture("key PRIVATE tls.key; echo '!/tls.key' >.aresignore", "cat tls.key", "cat tls.key"),
     "patterns that git tolerates": Fixture(
         r"put build x.a {foo a} z m; git init -q; printf '%s\n' 'build\' {foo a} '[z-a]' '*.{a,b}' >.gitignore",
         LIST,

@@ -72,6 +72,13 @@ fn upload_errors_name_the_offending_files() {
     }
     let with_variables = ["--env-file", "project/vars", "--", "true"];
     preview(&with_variables).ok().says(&["without .env, .env.local, local.yaml, runs, vars."]);
+    write(&cluster, ".netrc", "machine example.org password made-up");
+    write(&cluster, "deploy", "-----BEGIN OPENSSH PRIVATE KEY-----\n");
+    preview(&with_variables).ok().says(&["without .env, .env.local, .netrc, deploy, local.yaml"]);
+    preview(&["--", "cat", "deploy"]).refused(2, &["`!/deploy`"]);
+    for name in ["project/.netrc", "project/deploy"] {
+        fs::remove_file(cluster.path(name)).unwrap();
+    }
     preview(&["--", "cat", "runs/a"]).refused(2, &["`!/runs/`, `/runs/*`, `!/runs/a`"]);
     write(&cluster, ".aresignore", "!/runs/\n/runs/*\n!/runs/a\n!/.env");
     preview(&["--", "cat", "runs/a"]).ok().says(&["without .env.local, local.yaml, runs/b."]);

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from . import _git, _ignore
+from ._credentials import is_credential
 
 ALWAYS_EXCLUDED = (".git", "__pycache__")
 ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
@@ -17,6 +18,12 @@ TEMPLATE_SUFFIXES = (".example", ".sample", ".template")
 
 def is_dotenv(path: Path) -> bool:
     return (path.name == ".env" or path.name.startswith(".env.")) and os.path.isfile(path)
+
+
+def _is_secret(path: Path, is_tracked: bool) -> bool:
+    if not is_dotenv(path):
+        return is_credential(path)
+    return not (is_tracked and path.name.endswith(TEMPLATE_SUFFIXES))
 
 
 def is_always_excluded(path: Path, is_dir: bool) -> bool:
@@ -74,7 +81,7 @@ class Listing:
             if excluded or (is_unlisted and path in self._env_files):
                 continue
             is_ignored = is_unlisted and bool(is_dir_ignored or _ignore.excludes(rules.of_git, path, is_dir))
-            is_secret = is_unlisted and is_dotenv(path) and not (is_tracked and path.name.endswith(TEMPLATE_SUFFIXES))
+            is_secret = is_unlisted and _is_secret(path, is_tracked)
             if (is_ignored and not is_tracked) or is_secret or is_always_excluded(path, is_dir):
                 self.omitted.append(path)
             elif is_dir:

@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use proto::v1::UploadLimits;
 
+use super::credentials::is_credential;
 use super::ignore_rules::{UpwardSearch, Verdict};
 use super::{git, paths, unreadable};
 use crate::exit::Failure;
@@ -161,8 +162,11 @@ impl Listing {
     }
 
     fn is_secret(&self, path: &Path) -> bool {
-        let is_template = || TEMPLATE_SUFFIXES.iter().any(|suffix| path.to_string_lossy().ends_with(suffix));
-        is_dotenv(path) && !(is_template() && self.is_tracked(path))
+        if !is_dotenv(path) {
+            return is_credential(path);
+        }
+        let is_template = TEMPLATE_SUFFIXES.iter().any(|suffix| path.to_string_lossy().ends_with(suffix));
+        !(is_template && self.is_tracked(path))
     }
 
     /// Where the archive has its copy of what an absolute path leads to.

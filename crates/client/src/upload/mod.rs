@@ -1,6 +1,7 @@
 //! `--upload`: makes an archive of a directory and sends it to the replicas.
 
 mod archive;
+mod credentials;
 mod differences;
 mod git;
 mod git_pattern;
