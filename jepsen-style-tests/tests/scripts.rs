@@ -144,7 +144,7 @@ fn an_agent_that_root_joins_runs_jobs_as_root_only_while_the_cluster_is_roots_al
         is_listed && node.contains("ROOT_JOBS")
     };
     let join = |node| scripts.run("join", &["--name", node, "--gpus", "sim:rtx4090x8", "--", "--containers", "off"]);
-    scripts.done("up", &["--replicas", "1", "--allow-accounts", "own"]);
+    scripts.done("up", &["--replicas", "1"]);
     assert!(join("m1").status.success());
     assert_eq!(scripts.ares("run -- id -u"), (true, "0\n".to_owned()));
 

@@ -80,9 +80,13 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     if options.access.site.certificate.is_some() && !options.is_secure() {
         return Err(ServerError::listen(&api_place.listen, &"--tls-cert needs a secure cluster, and this one is open"));
     }
-    if options.access.accounts.is_none() {
-        options.access.accounts = saved_accounts(&options.dir)?;
-    }
+    // The default is not saved, because it changes when the cluster becomes secure.
+    let chosen_accounts = match options.access.accounts.take() {
+        Some(given) => Some(given),
+        None => saved_accounts(&options.dir)?,
+    };
+    let default_accounts = trust::AllowedAccounts::by_default(options.is_secure(), options.insecure);
+    options.access.accounts = Some(chosen_accounts.clone().unwrap_or(default_accounts));
     let bound = bind(&api_place.listen, &options).await;
     let (listener, listen_api) = bound.map_err(|error| unless_in_use(&options.dir, error))?;
     let api_addr = api_place.advertised(&listen_api);
@@ -105,13 +109,7 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let replica = start_replica(&options, &peer_place, (&api_addr, service_addr.as_ref()), &token).await?;
     let clients = Port { listens: listen_api, is_advertised: api_place.host.is_some() };
     let replicas = Port { listens: replica.peer_listens().to_owned(), is_advertised: peer_place.host.is_some() };
-    save_accounts(&options.dir, options.access.accounts.as_ref())?;
-    if options.access.accounts.is_none() && !replica.is_secure() {
-        tracing::warn!(
-            "this cluster is open: every account that reaches it can run commands on its machines. On a single machine, start replicas and \
-             agents with --allow-accounts own; --allow-accounts all silences this warning"
-        );
-    }
+    save_accounts(&options.dir, chosen_accounts.as_ref())?;
     let service_listener = service_socket.zip(service_addr).map(|(socket, address)| {
         let needs_tls = replica.is_secure() && !socket.local_addr()?.ip().is_loopback();
         ServiceListener::new(socket, format!("{}://{address}", if needs_tls { "https" } else { "http" }))

@@ -128,9 +128,9 @@ pub struct Args {
     #[arg(long)]
     insecure: bool,
     /// Accounts that may connect: `all`, `own` (this account, root and the --run-as user, on this host), or a list to
-    /// allow in addition to `own`, such as ann,bob
-    #[arg(long, value_name = "ACCOUNTS", default_value = "all")]
-    allow_accounts: AllowedAccounts,
+    /// allow in addition to `own`, such as ann,bob [default: own; all in a secure cluster or with --insecure]
+    #[arg(long, value_name = "ACCOUNTS")]
+    allow_accounts: Option<AllowedAccounts>,
 }
 
 fn parse_variable(text: &str) -> Result<(String, String), String> {
@@ -321,7 +321,7 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         devices: args.devices,
         labels,
         cluster: cluster_id(&global)?.to_owned(),
-        allowed_accounts: args.allow_accounts.with(args.run_as.as_deref()),
+        allowed_accounts: args.allow_accounts,
         run_as: args.run_as,
         allow_root_jobs: args.allow_root_jobs,
         limit_memory: args.limit_memory,

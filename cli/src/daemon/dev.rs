@@ -208,7 +208,7 @@ impl Dev {
             join_token: running.join_token.clone(),
             run_as: args.run_as.clone(),
             allow_root_jobs: root,
-            allowed_accounts,
+            allowed_accounts: Some(allowed_accounts),
             awake: true,
             // The site's checks are meant for its GPU nodes.
             checks: dir.join("check.d"),

@@ -71,7 +71,8 @@ pub struct Args {
     #[arg(long)]
     insecure: bool,
     /// Accounts that may connect: `all`, `own` (this account and root, on this host), or a list to allow in addition to
-    /// `own`, such as ann,bob. Set it on every replica and agent [default: the last value used, initially all]
+    /// `own`, such as ann,bob. Set it on every replica and agent [default: the last value given, or else own; all
+    /// in a secure cluster or with --insecure]
     #[arg(long, value_name = "ACCOUNTS")]
     allow_accounts: Option<AllowedAccounts>,
     /// URL of a reverse proxy in front of this replica. In a secure cluster, even local HTTP requests then need a token

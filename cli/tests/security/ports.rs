@@ -109,8 +109,23 @@ fn all_ports_limit_streams_and_close_unfinished_handshakes() {
         let error = stream.read_to_end(&mut Vec::new()).err().map(|error| error.kind());
         assert!(matches!(error, None | Some(ErrorKind::ConnectionReset)), "{stream:?}: {error:?}");
     }
-    let log = fs::read_to_string(cluster.path("r0.log")).expect("a log");
-    assert_eq!(log.matches("--allow-accounts own").count(), 1, "an open cluster warns once: {log}");
+}
+
+#[test]
+fn without_options_only_an_open_cluster_is_private() {
+    if !can_switch_accounts() {
+        return;
+    }
+    let mut open = Cluster::start();
+    open.agent("node", &[]);
+    open.until("the agent has registered", |cluster| ports(&cluster.servers[0]).is_some());
+    for port in ports(&open.servers[0]).expect("three ports") {
+        assert!(is_denied(STRANGER, &port) && !is_denied(0, &port), "{port}");
+    }
+    for option in ["--secure", "--insecure"] {
+        let shared = Cluster::founded(&["--bootstrap", option]);
+        assert!(!is_denied(STRANGER, &shared.servers[0]), "{option}");
+    }
 }
 
 #[test]
@@ -136,7 +151,7 @@ fn a_follower_relays_only_for_allowed_accounts_also_after_a_restart() {
     if !can_switch_accounts() {
         return;
     }
-    let mut cluster = Cluster::founded(&["--bootstrap", "--allow-accounts", "own"]);
+    let mut cluster = Cluster::start();
     let dir = cluster.path("follower");
     let server = |options: &[&str]| ares(&[&["server", "--dir", &dir.to_string_lossy()], options].concat());
     let mut first = server(&["--join", &cluster.servers[0], "--join-token", &cluster.token]);
@@ -178,14 +193,14 @@ fn the_up_script_applies_allow_accounts_to_a_running_cluster() {
         return;
     }
     let scripts = Scripts(tempfile::tempdir().expect("a directory"));
-    scripts.run("up", &["--replicas", "1"]).ok().says(&["--allow-accounts own"]);
+    scripts.run("up", &["--replicas", "1"]).ok();
     let server = server_in(&scripts.0.path().join("env")).expect("an address");
     scripts.run("join", &[&server, "--allow-root-jobs", "--", "--containers", "off"]).ok();
     let denied = || ports(&server).expect("three ports").map(|port| is_denied(STRANGER, &port));
     scripts.run("up", &["--allow-accounts", "no-such-account"]).code(2);
-    assert_eq!(denied(), [false; 3]);
-    scripts.run("up", &["--allow-accounts", "own"]).ok();
     assert_eq!(denied(), [true; 3]);
+    scripts.run("up", &["--allow-accounts", "all"]).ok();
+    assert_eq!(denied(), [false; 3]);
 }
 
 #[test]

@@ -20,6 +20,11 @@ pub enum AllowedAccounts {
 impl AllowedAccounts {
     pub const OWN: Self = Self::Local(BTreeSet::new());
 
+    /// Without `--allow-accounts`. An open cluster runs any caller's commands, so it is shared only on request.
+    pub fn by_default(is_secure: bool, has_insecure_flag: bool) -> Self {
+        if is_secure || has_insecure_flag { Self::All } else { Self::OWN }
+    }
+
     pub fn allows(&self, owner: Owner) -> bool {
         match (self, owner) {
             (Self::All, _) => true,

@@ -85,8 +85,8 @@ pub struct Options {
     pub limit_memory: bool,
     /// The user accepts a listener on a non-loopback address without TLS.
     pub insecure: bool,
-    /// Who may connect to the agent's port.
-    pub allowed_accounts: trust::AllowedAccounts,
+    /// Who may connect to the agent's port, beside the account of `run_as`. `None` takes the default.
+    pub allowed_accounts: Option<trust::AllowedAccounts>,
     /// The command that starts a shim; the rank's directory is appended.
     pub shim: Vec<OsString>,
     /// `None` = chosen by `hold`.
@@ -150,7 +150,7 @@ impl Options {
             allow_root_jobs: false,
             limit_memory: false,
             insecure: false,
-            allowed_accounts: trust::AllowedAccounts::All,
+            allowed_accounts: None,
             shim: vec![SELF_EXE.into(), "shim".into()],
             containment: None,
             awake: false,

@@ -23,8 +23,7 @@ HANG_SILENCE_MS = 12_000
 
 
 class TwoNodes(Cluster):
-    replica_options = ("--allow-accounts=own",)
-    agent_options = ("--gpus=sim:dgx1-v100", "--allow-accounts=own")
+    agent_options = ("--gpus=sim:dgx1-v100",)
 
     def start(self) -> None:
         self.add_replicas("replica")

@@ -45,7 +45,7 @@ pub struct Options {
 /// Who reaches the replica, and under which names.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// The accounts that may connect. `None` keeps the last start's value, which defaults to all.
+    /// The accounts that may connect. `None` keeps the last value that was given, or else takes the default.
     pub accounts: Option<AllowedAccounts>,
     pub site: Site,
     /// Where the proxy listens for requests to services.

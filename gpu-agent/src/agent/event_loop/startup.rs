@@ -732,12 +732,14 @@ async fn serve_logs(
         keep_output_ms: u64::try_from(options.keep_output.as_millis()).unwrap_or(u64::MAX),
         left_running: Vec::new(),
     };
+    let default_accounts = trust::AllowedAccounts::by_default(tls.is_some(), options.insecure);
+    let accounts = options.allowed_accounts.clone().unwrap_or(default_accounts).with(options.run_as.as_deref());
     let time = ClusterTime::default();
     let readers = Authorizer { tls, time: time.clone() };
     let pollers = Quota::new(logs::MAX_POLLERS);
     let (cluster, drain) = (Box::new(cluster), Drain::default());
     let logs = NodeService { attempts, cluster, identity, readers, needs, meter, pollers, activity, drain };
-    let server = logs::serve(logs, listener, options.allowed_accounts.clone()).map_err(Error::io("threads"))?;
+    let server = logs::serve(logs, listener, accounts).map_err(Error::io("threads"))?;
     Ok((address, time, server))
 }
 
