@@ -1,6 +1,7 @@
 """Compares the CPU time of an array whose tasks each write one file with that of another binary, in alternating rounds.
 
-It counts the replica, two agents, their shims and workers, the tasks and the commands. Set ARES_BIN to an optimised build.
+It counts the replica, two agents, their shims and workers, the tasks and the commands.
+Set ARES_BIN to an optimised build.
 """
 
 import argparse
