@@ -54,12 +54,14 @@ FIXTURES = {
     ),
     "repository above": Fixture("put a.log; (cd ..; commit; echo '*.log' >.gitignore); put b.log", LIST, "echo a.log"),
     "env template": Fixture("put .env.example; commit; put .env.sample", "ls -A", "echo .env.example"),
-    "credentials": Fixture(
-        "put .netrc a/.aws/credentials a/.aws/config a/.kube/config a/config .cache/huggingface/token token\n"
-        "key 'OPENSSH PRIVATE' .ssh/id_ed25519; key 'RSA PRIVATE' deploy.pem; key PRIVATE account.json\n"
-        "key PUBLIC public.pem; key PRIVATE parser.py",
+    "login file": Fixture("put a/.aws/credentials", warning="a/.aws/credentials"),
+    "SSH key": Fixture("key 'OPENSSH PRIVATE' id_gpu01.lab.edu", warning="id_gpu01.lab.edu"),
+    "copy of a key": Fixture(r"key 'RSA PRIVATE' a; printf '\351\n' | cat - a >B.KEY.orig; rm a", warning="B.KEY.orig"),
+    "key in JSON": Fixture(r"""printf %s '"-----BEGIN PRIVATE KEY-----\nAAAA"' >a.json""", warning="a.json"),
+    "no credentials": Fixture(
+        "put .aws/config config token; key PUBLIC a.pem; key PRIVATE parser.py; echo '\"PRIVATE KEY-----\"' >b.json",
         "sh -c 'find . -type f | LC_ALL=C sort'",
-        "echo ./a/.aws/config ./a/config ./parser.py ./public.pem ./token",
+        "echo ./.aws/config ./a.pem ./b.json ./config ./parser.py ./token",
     ),
     "named key": Fixture("key PRIVATE tls.key", "cat tls.key", refusal="!/tls.key"),
     "tracked key": Fixture("key PRIVATE tls.key; commit", warning="tls.key"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 # The ends of their paths.
@@ -25,25 +26,30 @@ LOGIN_FILES = (
     "/kaggle.json",
     "/rclone.conf",
 )
-# Other files are not opened: source code may mention a key, and a data set may have very many files.
-KEY_SUFFIXES = ("", ".json", ".key", ".pem", ".ppk")
+# Other files are not opened, because a data set may have very many.
+KEY_EXTENSIONS = {"asc", "json", "key", "p8", "pem", "ppk"}
 MAX_KEY_BYTES = 16 << 10
-# PEM, which OpenSSH and the keys of cloud service accounts use too, and PuTTY's format.
-KEY_MARKERS = ("PRIVATE KEY-----", "PuTTY-User-Key-File-")
+# PEM, which OpenSSH and the keys of cloud service accounts use too, OpenPGP and PuTTY. A text that only mentions a
+# header has no line break after it.
+KEY_HEADER = re.compile(rb"PRIVATE KEY( BLOCK)?-----(\n|\r|\\n)|\APuTTY-User-Key-File-")
 
 
 def is_credential(path: Path) -> bool:
     return path.as_posix().endswith(LOGIN_FILES) or _is_private_key(path)
 
 
+def _is_named_like_a_key(path: Path) -> bool:
+    """Also a name such as `id_ed25519.old` or `tls.key.orig`."""
+    name = path.name.lower()
+    return not KEY_EXTENSIONS.isdisjoint(name.split(".")[1:]) or name.startswith("id_") or not path.suffix
+
+
 def _is_private_key(path: Path) -> bool:
     """A link is sent without what it leads to, so it is no key."""
-    if path.suffix not in KEY_SUFFIXES or path.is_symlink() or not path.is_file():
-        return False
-    if path.stat().st_size > MAX_KEY_BYTES:
+    if not _is_named_like_a_key(path) or path.is_symlink() or not path.is_file():
         return False
     try:
-        text = path.read_text("utf-8")
-    except (OSError, ValueError):
+        return path.stat().st_size <= MAX_KEY_BYTES and bool(KEY_HEADER.search(path.read_bytes()))
+    except OSError:
+        # The archive reports a file that cannot be read.
         return False
-    return any(marker in text for marker in KEY_MARKERS)

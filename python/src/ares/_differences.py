@@ -57,6 +57,11 @@ def check(listing: Listing, start: Path, submission: Mapping[str, Any]) -> None:
         "the upload lacks {}; list each in .aresignore: as !PATH to send it, or as PATH if the job does not need it",
         job.omitted_inputs(),
     )
+    _warn(
+        "the upload leaves out these keys and logins: {}; "
+        "list each in .aresignore: as !PATH to send it, or as PATH if the job does not need it",
+        (it.relative_to(listing.root) for it in listing.credentials),
+    )
     _warn("the job will not find {}; name it as env-file in ares.toml, or list it in .aresignore", job.omitted_dotenv())
     _warn(
         "these links will be broken in the job: {}; upload their targets, or link to absolute paths on the nodes",
@@ -154,7 +159,7 @@ class _Job:
     def omitted_inputs(self) -> Iterator[Path]:
         """Tracked files, parts of uploaded Python packages, and what the command reads."""
         missing = self.missing(self.possible_inputs)
-        for path in self.listing.omitted:
+        for path in set(self.listing.omitted) - self.listing.credentials:
             is_module = path.suffix in (".py", ".so") or os.path.exists(path / "__init__.py")
             if (
                 (path in self.listing.tracked and path.name != "__pycache__" and not is_dotenv(path))

@@ -20,12 +20,6 @@ def is_dotenv(path: Path) -> bool:
     return (path.name == ".env" or path.name.startswith(".env.")) and os.path.isfile(path)
 
 
-def _is_secret(path: Path, is_tracked: bool) -> bool:
-    if not is_dotenv(path):
-        return is_credential(path)
-    return not (is_tracked and path.name.endswith(TEMPLATE_SUFFIXES))
-
-
 def is_always_excluded(path: Path, is_dir: bool) -> bool:
     return path.name in ALWAYS_EXCLUDED or (is_dir and any(os.path.exists(path / it) for it in ENVIRONMENT_MARKERS))
 
@@ -42,6 +36,8 @@ class Listing:
         self.root, self.repository, self._env_files = root, _ignore.repository(root), env_files
         # What is left out although the user did not ask for that.
         self.omitted: list[Path] = []
+        # Those of `omitted` that only their being a key or a login keeps out.
+        self.credentials: set[Path] = set()
         # With their directories.
         self.tracked: set[Path] = set()
         self.unreadable_repositories: list[Path] = []
@@ -81,9 +77,12 @@ class Listing:
             if excluded or (is_unlisted and path in self._env_files):
                 continue
             is_ignored = is_unlisted and bool(is_dir_ignored or _ignore.excludes(rules.of_git, path, is_dir))
-            is_secret = is_unlisted and _is_secret(path, is_tracked)
+            is_secret = is_unlisted and is_dotenv(path) and not (is_tracked and path.name.endswith(TEMPLATE_SUFFIXES))
             if (is_ignored and not is_tracked) or is_secret or is_always_excluded(path, is_dir):
                 self.omitted.append(path)
+            elif is_unlisted and is_credential(path):
+                self.omitted.append(path)
+                self.credentials.add(path)
             elif is_dir:
                 yield path
                 yield from self._walk(path, rules, is_ignored)

@@ -25,24 +25,37 @@ const LOGIN_FILES: [&str; 18] = [
     "kaggle.json",
     "rclone.conf",
 ];
-/// Other files are not opened: source code may mention a key, and a data set may have very many files.
-const KEY_EXTENSIONS: [&str; 5] = ["", "json", "key", "pem", "ppk"];
+/// Other files are not opened, because a data set may have very many.
+const KEY_EXTENSIONS: [&str; 6] = ["asc", "json", "key", "p8", "pem", "ppk"];
 const MAX_KEY_BYTES: u64 = 16 << 10;
-/// PEM, which OpenSSH and the keys of cloud service accounts use too, and PuTTY's format.
-const KEY_MARKERS: [&str; 2] = ["PRIVATE KEY-----", "PuTTY-User-Key-File-"];
+/// The ends of the first line in PEM, which OpenSSH and the keys of cloud service accounts use too, and in OpenPGP.
+const KEY_HEADERS: [&str; 2] = ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----"];
+/// A text that only mentions a header goes on otherwise. The last one is a line break within a JSON string.
+const LINE_BREAKS: [&str; 3] = ["\n", "\r", "\\n"];
+const PUTTY_HEADER: &str = "PuTTY-User-Key-File-";
 
 pub fn is_credential(path: &Path) -> bool {
     LOGIN_FILES.iter().any(|end| path.ends_with(end)) || is_private_key(path)
 }
 
+/// Also a name such as `id_ed25519.old` or `tls.key.orig`.
+fn is_named_like_a_key(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let has_key_extension = name.split('.').skip(1).any(|part| KEY_EXTENSIONS.contains(&part));
+    has_key_extension || name.starts_with("id_") || path.extension().is_none()
+}
+
 /// A link is sent without what it leads to, so it is no key.
 fn is_private_key(path: &Path) -> bool {
-    let extension = path.extension().unwrap_or_default();
-    if !KEY_EXTENSIONS.iter().any(|it| extension == *it) {
+    if !is_named_like_a_key(path) {
         return false;
     }
     if !path.symlink_metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= MAX_KEY_BYTES) {
         return false;
     }
-    fs::read_to_string(path).is_ok_and(|text| KEY_MARKERS.iter().any(|marker| text.contains(marker)))
+    // The archive reports a file that cannot be read.
+    let bytes = fs::read(path).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let mut after_headers = KEY_HEADERS.iter().flat_map(|header| text.split(header).skip(1));
+    text.starts_with(PUTTY_HEADER) || after_headers.any(|rest| LINE_BREAKS.iter().any(|end| rest.starts_with(end)))
 }

@@ -84,6 +84,11 @@ fn warnings(job: &Job<'_>) -> Vec<String> {
             "List each in .aresignore: as !PATH to send it, or as PATH if the job does not need it",
         ),
         (
+            "The upload leaves out these keys and logins:",
+            job.listing.credentials.iter().cloned().collect(),
+            "List each in .aresignore: as !PATH to send it, or as PATH if the job does not need it",
+        ),
+        (
             "The upload lacks the ignored link",
             job.omitted_data_links(),
             "List it in .aresignore: as !PATH to send the link without its data, or as PATH if the job does not need it",
@@ -220,7 +225,7 @@ impl<'a> Job<'a> {
                 || self.listing.entries.contains_key(&path.with_file_name("__init__.py")) && is_module()
                 || missing.iter().any(|input| input.starts_with(&local))
         };
-        self.listing.omitted.iter().filter(is_needed).cloned().collect()
+        self.listing.omitted.difference(&self.listing.credentials).filter(is_needed).cloned().collect()
     }
 
     /// Programs often name such a link only in their code, so each is reported.

@@ -32,6 +32,8 @@ pub struct Listing {
     pub entries: BTreeMap<PathBuf, Entry>,
     /// What is left out although the user did not ask for that, by relative path.
     pub omitted: BTreeSet<PathBuf>,
+    /// Those of `omitted` that only their being a key or a login keeps out.
+    pub credentials: BTreeSet<PathBuf>,
     /// Repositories whose tracked files git could not list.
     pub unreadable_repositories: Vec<PathBuf>,
     /// Absolute paths.
@@ -131,9 +133,14 @@ impl Listing {
                 let relative = path.strip_prefix(&self.root).map_err(unreadable)?.to_owned();
                 let is_ignored = verdict.is_none() && (is_dir_ignored || rules.git_ignores(&path, kind.is_dir()));
                 if is_ignored && !self.is_tracked(&path)
-                    || verdict.is_none() && self.is_secret(&path)
+                    || verdict.is_none() && self.is_secret_dotenv(&path)
                     || is_always_excluded(&path, kind.is_dir())
                 {
+                    self.omitted.insert(relative);
+                    continue;
+                }
+                if verdict.is_none() && is_credential(&path) {
+                    self.credentials.insert(relative.clone());
                     self.omitted.insert(relative);
                     continue;
                 }
@@ -161,9 +168,9 @@ impl Listing {
         self.tracked.range(path.to_owned()..).next().is_some_and(|file| file.starts_with(path))
     }
 
-    fn is_secret(&self, path: &Path) -> bool {
+    fn is_secret_dotenv(&self, path: &Path) -> bool {
         if !is_dotenv(path) {
-            return is_credential(path);
+            return false;
         }
         let is_template = TEMPLATE_SUFFIXES.iter().any(|suffix| path.to_string_lossy().ends_with(suffix));
         !(is_template && self.is_tracked(path))
