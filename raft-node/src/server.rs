@@ -13,9 +13,10 @@ use proto::{Secret, names};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinHandle, JoinSet};
+use trust::AllowedAccounts;
 
 use crate::api::{self, Api, ServerHandle, ServiceListener};
-use crate::auth::{key_rotation, rbac};
+use crate::auth::{ca_key, key_rotation, rbac};
 use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError};
 use crate::data_dir::metadata_files::{self, TOKEN_FILE};
 use crate::leader::{self, LeaderHandle};
@@ -80,12 +81,16 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     if options.access.site.certificate.is_some() && !options.is_secure() {
         return Err(ServerError::listen(&api_place.listen, &"--tls-cert needs a secure cluster, and this one is open"));
     }
-    // The default is not saved, because it changes when the cluster becomes secure.
-    let chosen_accounts = match options.access.accounts.take() {
+    let mut chosen_accounts = match options.access.accounts.take() {
         Some(given) => Some(given),
         None => saved_accounts(&options.dir)?,
     };
-    let default_accounts = trust::AllowedAccounts::by_default(options.is_secure(), options.insecure);
+    let default_accounts = AllowedAccounts::by_default(options.is_secure(), options.insecure);
+    // Replicas become secure one by one. One that then admitted everybody would relay strangers' requests to a leader that
+    // still believes any name, so a private replica stays private.
+    if default_accounts == AllowedAccounts::OWN && options.dir.join(ca_key::NEXT).exists() {
+        chosen_accounts.get_or_insert(AllowedAccounts::OWN);
+    }
     options.access.accounts = Some(chosen_accounts.clone().unwrap_or(default_accounts));
     let bound = bind(&api_place.listen, &options).await;
     let (listener, listen_api) = bound.map_err(|error| unless_in_use(&options.dir, error))?;

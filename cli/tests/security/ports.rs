@@ -129,6 +129,18 @@ fn without_options_only_an_open_cluster_is_private() {
 }
 
 #[test]
+fn a_private_replica_stays_private_when_it_becomes_secure() {
+    if !can_switch_accounts() {
+        return;
+    }
+    let cluster = Cluster::start();
+    let dir = cluster.path("r0").display().to_string();
+    cluster.ares(&["cluster", "secure", "--dir", &dir]).ok();
+    cluster.ares(&["cluster", "secure", "--dir", &dir, "--finish"]).ok();
+    assert!(is_denied(STRANGER, &cluster.servers[0]));
+}
+
+#[test]
 fn dev_admits_only_the_account_that_started_it_and_its_job_account() {
     if !can_switch_accounts() {
         return;

@@ -65,7 +65,7 @@ impl From<AccountDenied> for Status {
             }
         };
         let message = format!(
-            "this cluster is private to the account that started it, and {caller}: starting it with --allow-accounts {value} lets you in, and lets you run commands as its jobs' account"
+            "this cluster is private to the account that started it, and {caller}: starting its replicas and agents with --allow-accounts {value} lets you in, and lets you run commands as its jobs' account"
         );
         error::refusal(reason::ACCOUNT_DENIED, message)
     }
