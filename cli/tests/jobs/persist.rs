@@ -499,9 +499,10 @@ fn a_copy_from_before_the_end_of_a_job_is_read_only_on_request() {
     cluster.until_state(&job, "SUCCEEDED");
     let node = cluster.job(&job).attempts[0].nodes[0].clone();
     cluster.ares(&["node", "drain", &node]).ok();
-    cluster.until("the final files keep their node", |cluster| {
-        let needs = cluster.json(&["nodes", &node])[0]["needs"].clone();
-        needs.as_array().unwrap().iter().any(|need| need["kind"] == "FINAL_FILES")
+    cluster.until("only the final files keep their node", |cluster| {
+        let shown = cluster.json(&["nodes", &node])[0].clone();
+        let kinds: Vec<_> = shown["needs"].as_array().unwrap().iter().map(|need| &need["kind"]).collect();
+        shown["jobs_with_results"] == 1 && kinds == ["FINAL_FILES"]
     });
     destroy(&mut cluster, &node);
     cluster.until("the node is removed", |cluster| {

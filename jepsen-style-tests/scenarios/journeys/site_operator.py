@@ -283,7 +283,9 @@ def checkpoint_limit(lab: Lab) -> None:
     require(codes["1"] == "0" != codes["8"], f"the exit codes by size are {codes}")
     equal([(it["path"], it["copies"]) for it in ann.job(job)["checkpoint_snapshots"]], [("1", 2)], "the checkpoints")
     # Its directory is too large to copy, so a later drain of its node would never finish.
-    ann.run(f"ares cancel {job}; ares wait {job}; ares rm {job}")
+    ann.run(f"ares cancel {job}")
+    ann.run(f"ares wait {job}", 130)
+    ann.run(f"ares rm {job}")
 
 
 @JOURNEY.step

@@ -563,14 +563,18 @@ fn a_checkpoint_capture_succeeds_while_a_log_file_grows() {
 #[test]
 fn a_constantly_rewritten_file_is_captured_only_if_small_files_may_change() {
     let node = Node::start(1, true, &[]);
+    let job = Mutex::new(());
     let rewrite = |round| {
+        let _runs = job.lock().unwrap();
         node.write("status.tmp", format!("{round:09}"));
         fs::create_dir_all(node.work().join("out")).unwrap();
         fs::rename(node.work().join("status.tmp"), node.work().join("out/status")).unwrap();
     };
     while_writing(rewrite, || {
         assert_eq!(node.probe(None, Tolerance::Appends), Activity::Busy);
-        let tree = node.capture(Moment::Quiet { tolerance: Tolerance::SmallFiles, survey: None }, &[]).unwrap();
+        let mut freezer = FakeFreezer { job: Some(&job), ..FakeFreezer::default() };
+        let moment = Moment::Quiet { tolerance: Tolerance::SmallFiles, survey: None };
+        let tree = node.capture_with(&[], &mut freezer, |capture| Capture { moment, ..capture }).unwrap();
         checksum(tree.unwrap().path(), true).unwrap();
     });
 }
