@@ -504,3 +504,28 @@ fn an_agent_cannot_release_a_lease_that_its_registration_omitted() {
     world.run(Command::NodeSilent { node, epoch, tokens: vec![token] });
     assert_eq!(world.state.allocs.get(&node).unwrap().free_gpus, 1);
 }
+
+#[test]
+fn removing_a_node_keeps_the_fence_of_a_gpu_that_another_node_has_leased() {
+    let mut world = World::new();
+    let (first, epoch) = world.register(new_node("n1", 1, 1));
+    let job = world.submit(one_gpu());
+    let token = world.place(job, &[first]).unwrap();
+    let health = GpuHealth::Gone;
+    let gone = GpuHealthChange {
+        node: first,
+        epoch,
+        slot: 0,
+        health,
+        xid: 0,
+        reason: String::new(),
+        end_lease: false,
+        cause: None,
+    };
+    assert_eq!(World::code(&world.run(Command::GpuHealth(gone))), None);
+    let gpus = new_node("n1", 1, 1).gpus;
+    let uuid = gpus[0].uuid;
+    let (second, _) = world.register(RegisterNode { gpus, ..new_node("n2", 2, 1) });
+    assert_eq!(World::code(&world.run(Command::RemoveNode { node: second })), None);
+    assert_eq!(world.state.gpu_tokens.get(&uuid).map(|fence| fence.value), Some(token));
+}

@@ -66,11 +66,20 @@ fn forget_gpus(state: &mut State, id: NodeId, gpus: &[Gpu]) -> Vec<GpuUuid> {
         if state.index.gpus.get(&gpu.uuid) == Some(&id) {
             state.index.gpus.remove(&gpu.uuid);
         }
-        if !state.index.gpus.contains_key(&gpu.uuid) && state.gpu_tokens.remove(&gpu.uuid).is_some() {
+        if state.index.gpus.contains_key(&gpu.uuid) || (state.meta.level >= 7 && is_leased(state, gpu.uuid)) {
+            continue;
+        }
+        if state.gpu_tokens.remove(&gpu.uuid).is_some() {
             gone.push(gpu.uuid);
         }
     }
     gone
+}
+
+/// The node that a GPU has left may still have a lease on it.
+fn is_leased(state: &State, uuid: GpuUuid) -> bool {
+    let mut parts = state.leases.iter().flat_map(|(_, lease)| &lease.value.parts);
+    parts.any(|part| part.gpu_order.iter().any(|slot| state.gpu_uuid(part.node, *slot) == Some(uuid)))
 }
 
 /// Takes the node out of its reservations; a reservation without nodes ends.
