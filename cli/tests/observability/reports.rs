@@ -210,22 +210,18 @@ fn usage_reports_match_on_all_replicas_and_survive_restarts_and_a_restore() {
 }
 
 #[test]
-fn in_a_secure_cluster_a_user_does_not_see_what_others_used() {
+fn every_viewer_sees_the_same_usage() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
     cluster.until_node(0, "READY");
     cluster.until_state(&cluster.submit(&["--gpus", "1"], "true"), "SUCCEEDED");
     let alice = token(&cluster, "alice");
-    let of_alice = |cluster: &Cluster| {
-        let mut command = cluster.command(&["report", "usage", "-o", "json"]);
+    for report in [["report", "usage", "--by=user"], ["history", "--by", "user"]] {
+        let mut command = cluster.command(&[&report[..], &["-o", "json"]].concat());
         command.env("ARES_TOKEN", &alice);
-        let report = run(command).says(&["Operators see all"]).json();
-        (report["total"]["succeeded"].clone(), report["partial"].clone())
-    };
+        assert_eq!(run(command).json(), cluster.json(&report), "{report:?}");
+    }
     assert_eq!(cluster.json(&["report", "usage"])["total"]["succeeded"], 1);
-    assert_eq!(of_alice(&cluster), (json!(0), json!(true)));
-    cluster.ares(&["tenant", "set", "default", "--owners", "alice"]).ok();
-    assert_eq!(of_alice(&cluster), (json!(1), json!(true)));
 }
 
 /// Stands in for a collector of OTLP over HTTP.

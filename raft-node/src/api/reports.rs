@@ -6,14 +6,11 @@ use std::collections::BTreeMap;
 use proto::{error, reason, v1};
 use statemachine::State;
 use statemachine::accounting::{DEFAULT_REPORT_DAYS, Days, Grouping, WaitStats};
-use statemachine::auth::redaction::Reader;
 use statemachine::record::{Account, GpuTime, ResourceTime, Sum, Tenant, WAIT_BOUNDS_MS};
 use statemachine::text::{span, utc};
 use tonic::{Request, Response, Status};
 
 use super::Api;
-use super::requests::split_caller;
-use crate::auth::authenticate::Person;
 use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadReadings};
 use crate::runtime::blocking;
 
@@ -26,17 +23,17 @@ const MAX_IDLE_NODES: usize = 8;
 #[tonic::async_trait]
 impl v1::reports_server::Reports for Api {
     async fn get_usage(&self, request: Request<v1::GetUsageRequest>) -> Result<Response<v1::UsageReport>, Status> {
-        let (person, query) = split_caller(request);
+        let query = request.into_inner();
         let state = self.read(query.read).await?;
-        build_report(move || usage(&state, person.as_ref().map(Person::reader), query)).await
+        build_report(move || usage(&state, query)).await
     }
 
     async fn get_idle(&self, request: Request<v1::GetIdleRequest>) -> Result<Response<v1::IdleReport>, Status> {
-        let (person, query) = split_caller(request);
+        let query = request.into_inner();
         let context = self.context()?;
         let state = self.read(v1::ReadMode::default().into()).await?;
         let loads = context.loads.readings(&context.silent_nodes(&state));
-        build_report(move || idle(&state, &loads, person.as_ref().map(Person::reader), &query)).await
+        build_report(move || idle(&state, &loads, &query)).await
     }
 
     async fn get_efficiency(
@@ -108,10 +105,9 @@ fn check_tenant(state: &State, name: &str) -> Result<(), Status> {
     Err(error::refusal(reason::TENANT_UNKNOWN, format!("tenant {name:?} does not exist")))
 }
 
-/// The accounts that a reader asks for and may see. Empty names mean all.
+/// The accounts that a request asks for. Empty names mean all.
 struct AccountFilter<'a> {
     state: &'a State,
-    reader: Option<Reader<'a>>,
     tenant: &'a str,
     user: &'a str,
 }
@@ -120,13 +116,12 @@ impl AccountFilter<'_> {
     fn has(&self, tenant: &str, user: &str) -> bool {
         (self.user.is_empty() || self.user == user)
             && (self.tenant.is_empty() || self.state.is_within_tenant(tenant, self.tenant))
-            && self.state.shows_account(self.reader, tenant, user)
     }
 }
 
-fn usage(state: &State, reader: Option<Reader<'_>>, query: v1::GetUsageRequest) -> Result<v1::UsageReport, Status> {
+fn usage(state: &State, query: v1::GetUsageRequest) -> Result<v1::UsageReport, Status> {
     let by = if query.by.is_empty() { vec!["tenant".to_owned()] } else { query.by };
-    let chosen = AccountFilter { state, reader, tenant: &query.tenant, user: &query.user };
+    let chosen = AccountFilter { state, tenant: &query.tenant, user: &query.user };
     let counts = |account: &Account| {
         (query.gpu_type.is_empty() || query.gpu_type.eq_ignore_ascii_case(&account.gpu_type))
             && chosen.has(&account.tenant, &account.user)
@@ -158,7 +153,6 @@ fn usage(state: &State, reader: Option<Reader<'_>>, query: v1::GetUsageRequest) 
         by,
         rows: rows.collect(),
         total: Some(shown(&total)),
-        partial: !state.shows_all_accounts(reader),
     })
 }
 
@@ -178,16 +172,11 @@ fn shown(spent: &ResourceTime) -> v1::Usage {
     }
 }
 
-fn idle(
-    state: &State,
-    loads: &LoadReadings,
-    reader: Option<Reader<'_>>,
-    query: &v1::GetIdleRequest,
-) -> Result<v1::IdleReport, Status> {
+fn idle(state: &State, loads: &LoadReadings, query: &v1::GetIdleRequest) -> Result<v1::IdleReport, Status> {
     check_tenant(state, &query.tenant)?;
-    let chosen = AccountFilter { state, reader, tenant: &query.tenant, user: &query.user };
+    let chosen = AccountFilter { state, tenant: &query.tenant, user: &query.user };
     let for_ms = query.for_ms.unwrap_or(IDLE_THRESHOLD_MS);
-    let mut report = v1::IdleReport { for_ms, partial: !state.shows_all_accounts(reader), ..Default::default() };
+    let mut report = v1::IdleReport { for_ms, ..Default::default() };
     for (_, lease) in state.leases.iter() {
         let lease = &lease.value;
         let Some(job) = state.jobs.get(&lease.task.job).map(|job| &job.value) else { continue };

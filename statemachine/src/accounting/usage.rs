@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::periods::{DAY_MS, Days, RETENTION_DAYS, RETENTION_MONTHS, book, day_of, midnight_ms};
-use crate::auth::redaction::Reader;
 use crate::id::GpuTypeId;
 use crate::record::*;
 use crate::state::State;
@@ -163,21 +162,6 @@ impl State {
         for (account, spent) in self.rows_of(lease, &course, outcome) {
             book(&mut self.spent, account, &spent);
         }
-    }
-
-    /// Whether the reader may see the accounts of all people. Without one, as in an open cluster, nothing is hidden.
-    pub fn shows_all_accounts(&self, reader: Option<Reader<'_>>) -> bool {
-        reader.is_none_or(|Reader { name, role }| role.min(self.role_of(name)) >= Role::Operator)
-    }
-
-    /// Whether the reader may see what this user used in this tenant: its own use, and that of the tenants that it
-    /// owns.
-    pub fn shows_account(&self, reader: Option<Reader<'_>>, tenant: &str, user: &str) -> bool {
-        let owns = |name: &str| {
-            let id = self.index.tenant_by_name.get(tenant);
-            id.is_some_and(|id| self.owners_of(*id).any(|owner| owner == name))
-        };
-        reader.is_some_and(|reader| reader.name == user || owns(reader.name)) || self.shows_all_accounts(reader)
     }
 
     /// Whether a tenant is this one or stands below it at present.

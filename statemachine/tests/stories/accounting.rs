@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use crate::world::*;
 use statemachine::accounting::{Days, Grouping, MAX_TENANTS, OTHERS, WaitStats};
-use statemachine::auth::redaction::Reader;
 use statemachine::command::*;
 use statemachine::record::*;
 use statemachine::*;
@@ -222,23 +221,6 @@ fn tenants_beyond_the_counter_limit_are_aggregated_as_others() {
     world.report(node, token, ended(0, 1, 0)).expect("a live part");
     assert_eq!(others(&world), 2 * MINUTE);
     assert!(world.state.totals.contains(&name(MAX_TENANTS)), "it has the place that has become free");
-}
-
-#[test]
-fn usage_is_visible_to_its_user_the_tenants_owners_and_operators() {
-    let (mut world, _) = site();
-    set(&mut world, SetTenant { name: "lab".into(), owners: Some(vec!["carol".into()]), ..Default::default() });
-    for (name, role) in [("root", Role::Admin), ("oscar", Role::Operator)] {
-        world.run_as("root", None, Command::SetPerson { name: name.into(), role });
-    }
-    let sees = |name, role| {
-        let accounts = [("vision", "ada"), ("vision", "bob"), ("default", "bob")];
-        accounts.map(|(tenant, user)| world.state.shows_account(Some(Reader { name, role }), tenant, user))
-    };
-    assert_eq!(sees("ada", Role::User), [true, false, false]);
-    assert_eq!(sees("carol", Role::User), [true, true, false]);
-    assert_eq!(sees("oscar", Role::Operator), [true; 3]);
-    assert_eq!(sees("oscar", Role::Viewer), [false; 3], "a token has its own role");
 }
 
 #[test]

@@ -30,8 +30,6 @@ pub struct UsageReport {
     pub by: Vec<String>,
     pub rows: Vec<Usage>,
     pub total: Usage,
-    /// Some users' usage is hidden from the caller.
-    pub partial: bool,
 }
 
 impl UsageReport {
@@ -42,7 +40,6 @@ impl UsageReport {
             by: report.by.clone(),
             rows: report.rows.iter().map(|row| Usage::new(row, &report.by)).collect(),
             total: Usage::new(&v1::UsageRow { usage: report.total, ..Default::default() }, &[]),
-            partial: report.partial,
         }
     }
 }
@@ -110,8 +107,6 @@ pub struct IdleReport {
     pub held_gpus_milli: u64,
     pub idle_gpus_milli: u64,
     pub unmeasured_gpus_milli: u64,
-    /// Some users' usage is hidden from the caller.
-    pub partial: bool,
 }
 
 impl IdleReport {
@@ -125,7 +120,6 @@ impl IdleReport {
             held_gpus_milli: report.held_gpus_milli,
             idle_gpus_milli: report.idle_gpus_milli,
             unmeasured_gpus_milli: report.unmeasured_gpus_milli,
-            partial: report.partial,
         }
     }
 }

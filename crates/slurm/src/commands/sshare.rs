@@ -117,11 +117,11 @@ async fn rows(client: &Client, line: &Line) -> Result<Vec<Row>, SlurmError> {
     } else if users.is_empty() && line.has("Users") {
         users.push(shown_user(client).await?);
     }
-    let mut usage = UserUsage::default();
+    let mut usage = None;
     if lists_all || !users.is_empty() {
         let only = if let ([user], false) = (users.as_slice(), lists_all) { user.as_str() } else { "" };
         match UserUsage::load(client, accounts.half_life_ms, only).await {
-            Ok(loaded) => usage = loaded,
+            Ok(loaded) => usage = Some(loaded),
             Err(error) => eprintln!("sshare: warning: the usage of users is unknown: {error}"),
         }
     }
@@ -132,9 +132,10 @@ async fn rows(client: &Client, line: &Line) -> Result<Vec<Row>, SlurmError> {
             rows.push(Row { tenant: tenant.clone(), user: None, usage_gpu_ms: Some(tenant.usage_gpu_ms) });
         }
         let mut own: BTreeSet<&String> = users.iter().filter(|user| accounts.admits(&tenant.name, user)).collect();
-        own.extend(usage.users_of(&tenant.name).filter(|user| lists_all || users.contains(user)));
+        let with_usage = usage.iter().flat_map(|usage| usage.users_of(&tenant.name));
+        own.extend(with_usage.filter(|user| lists_all || users.contains(user)));
         for user in own {
-            let usage_gpu_ms = usage.gpu_ms(&tenant.name, user).map(|ms| ms.min(tenant.usage_gpu_ms));
+            let usage_gpu_ms = usage.as_ref().map(|usage| usage.gpu_ms(&tenant.name, user).min(tenant.usage_gpu_ms));
             rows.push(Row { tenant: tenant.clone(), user: Some(user.clone()), usage_gpu_ms });
         }
     }

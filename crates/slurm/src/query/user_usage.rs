@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use client::connect::calls::read_mode;
-use client::connect::shown_user;
 use jiff::Timestamp;
 use proto::{Client, v1};
 
@@ -12,14 +11,10 @@ const DAY_MS: i64 = 86_400_000;
 /// Older usage has decayed to less than a thousandth.
 const HALF_LIVES: i64 = 10;
 
-/// By default nothing is known.
 #[derive(Default)]
 pub struct UserUsage {
     /// GPU-ms by account and user.
     accounts: BTreeMap<String, BTreeMap<String, f64>>,
-    /// The caller may see everyone's usage.
-    is_complete: bool,
-    caller: String,
 }
 
 impl UserUsage {
@@ -34,11 +29,11 @@ impl UserUsage {
             ..Default::default()
         };
         let report = client.get_usage(request).await?;
-        Ok(Self { caller: shown_user(client).await?, ..Self::decayed(report, now_ms, half_life_ms) })
+        Ok(Self::decayed(report, now_ms, half_life_ms))
     }
 
     fn decayed(report: v1::UsageReport, now_ms: i64, half_life_ms: i64) -> Self {
-        let mut usage = Self { is_complete: !report.partial, ..Self::default() };
+        let mut usage = Self::default();
         for row in report.rows {
             // Only days that are too old to count are merged into months.
             let Ok(midnight) = format!("{}T00:00:00Z", row.period).parse::<Timestamp>() else { continue };
@@ -56,10 +51,8 @@ impl UserUsage {
         self.accounts.get(account).into_iter().flat_map(BTreeMap::keys)
     }
 
-    /// `None` if it may be hidden from the caller.
-    pub fn gpu_ms(&self, account: &str, user: &str) -> Option<u64> {
-        let found = self.accounts.get(account).and_then(|users| users.get(user));
-        found.map(|ms| *ms as u64).or((self.is_complete || user == self.caller).then_some(0))
+    pub fn gpu_ms(&self, account: &str, user: &str) -> u64 {
+        self.accounts.get(account).and_then(|users| users.get(user)).map_or(0, |ms| *ms as u64)
     }
 }
 
@@ -68,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_users_usage_halves_each_half_life_and_is_unknown_where_hidden() {
+    fn a_users_usage_halves_each_half_life() {
         let row = |period: &str, user: &str| v1::UsageRow {
             period: period.into(),
             tenant: "lab".into(),
@@ -77,12 +70,8 @@ mod tests {
             ..Default::default()
         };
         let rows = vec![row("1970-01-01", "ann"), row("1970-01-08", "ann"), row("1970-01-08", "bob")];
-        let load = |partial| {
-            let report = v1::UsageReport { rows: rows.clone(), partial, ..Default::default() };
-            UserUsage { caller: "eve".into(), ..UserUsage::decayed(report, 14 * DAY_MS + DAY_MS / 2, 7 * DAY_MS) }
-        };
-        let all = |usage: UserUsage| ["ann", "bob", "cy", "eve"].map(|user| usage.gpu_ms("lab", user));
-        assert_eq!(all(load(false)), [Some(6_000), Some(4_000), Some(0), Some(0)]);
-        assert_eq!(all(load(true)), [Some(6_000), Some(4_000), None, Some(0)]);
+        let report = v1::UsageReport { rows, ..Default::default() };
+        let usage = UserUsage::decayed(report, 14 * DAY_MS + DAY_MS / 2, 7 * DAY_MS);
+        assert_eq!(["ann", "bob", "cy"].map(|user| usage.gpu_ms("lab", user)), [6_000, 4_000, 0]);
     }
 }

@@ -95,10 +95,9 @@ pub(super) fn hours(ms: u64) -> String {
 
 fn summary(report: &v1::UsageReport, days: i64) -> String {
     let total = report.total.unwrap_or_default();
-    let jobs = if report.partial { "Jobs visible to you" } else { "Jobs" };
     let busy = total.busy_gpu_ms.saturating_mul(100).checked_div(total.measured_gpu_ms);
     let busy = busy.map(|busy| format!("; where measured, their GPUs were busy {busy} % of the time"));
-    format!("{jobs} held {} GPU hours in {days} days{}.", hours(total.held_gpu_ms), busy.unwrap_or_default())
+    format!("Jobs held {} GPU hours in {days} days{}.", hours(total.held_gpu_ms), busy.unwrap_or_default())
 }
 
 fn of_rows(report: &v1::UsageReport, head: &str) -> Markup {
@@ -164,7 +163,7 @@ fn of_idle(report: &v1::IdleReport) -> Markup {
     html! {
         p {
             "Idle for " (format::span(report.for_ms as i64)) " or more: " (gpus(report.idle_gpus_milli)) " of "
-            (gpus(report.held_gpus_milli)) " held GPU" @if report.held_gpus_milli != 1_000 { "s" } @if report.partial { " visible to you" } "."
+            (gpus(report.held_gpus_milli)) " held GPU" @if report.held_gpus_milli != 1_000 { "s" } "."
             @if report.unmeasured_gpus > 0 { " No load data for " (gpus(report.unmeasured_gpus_milli)) "." }
         }
         @if !report.jobs.is_empty() { (table("Idle GPUs", &["Job", "User", "#Idle GPUs", "#For"], rows)) }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use api_model::view;
 use proto::v1;
 
-use super::{PARTIAL, RenderedReport, sheet_of, texts};
+use super::{RenderedReport, sheet_of, texts};
 use crate::connect::{client, runtime};
 use crate::exit::Outcome;
 use crate::global::Global;
@@ -59,9 +59,6 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     .print(global)?;
     if global.requested_format == RequestedFormat::Table {
         eprintln!("{}", summary(&report));
-    }
-    if report.partial {
-        eprintln!("{PARTIAL}");
     }
     Ok(ExitCode::SUCCESS)
 }

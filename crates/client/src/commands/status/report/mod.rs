@@ -143,8 +143,6 @@ fn texts(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-const PARTIAL: &str = "Showing your own usage and that of tenants you own. Operators see all usage.";
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use api_model::view::{self, usage_key, usage_name};
 use proto::v1;
 
-use super::{Days, PARTIAL, RenderedReport, from_to, texts};
+use super::{Days, RenderedReport, from_to, texts};
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, shown_user};
 use crate::exit::{Failure, Outcome};
@@ -69,9 +69,6 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     if global.requested_format == RequestedFormat::Table {
         eprintln!("{}", summary(&report));
     }
-    if report.partial {
-        eprintln!("{PARTIAL}");
-    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -126,24 +123,9 @@ fn figures(usage: &v1::Usage) -> Vec<String> {
 fn summary(report: &v1::UsageReport) -> String {
     let (days, total) = (from_to(report.since_unix_ms, report.until_unix_ms), report.total.unwrap_or_default());
     if report.rows.is_empty() {
-        let what = if report.partial { "there is no matching usage that you may see" } else { "no matching job ran" };
-        return format!("{days} {what}.");
+        return format!("{days} no matching job ran.");
     }
     let busy = busy(&total).map(|busy| format!("; {:.2} were measured, and {busy} busy", hours(total.measured_gpu_ms)));
     let (held, lost) = (hours(total.held_gpu_ms), hours(total.lost_gpu_ms));
     format!("{days}: {held:.2} GPU hours, of which {lost:.2} were lost{}.", busy.unwrap_or_default())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_empty_partial_report_does_not_claim_that_no_job_ran() {
-        let claims = |partial| {
-            let report = v1::UsageReport { until_unix_ms: 86_400_000, partial, ..Default::default() };
-            summary(&report).contains("no matching job ran")
-        };
-        assert_eq!([false, true].map(claims), [true, false]);
-    }
 }
