@@ -223,12 +223,16 @@ impl<'a> PreemptionRights<'a> {
         let borrows = || lease.amounts.gpu_milli.keys().any(guaranteed);
         let is_peer = || state.takes_turns_with(self.job, job) && (self.job.tenant == job.tenant || borrows());
         let by_turn = self.by_turn && is_peer() && state.gives_turn(lease);
-        if !by_turn {
-            state.may_be_preempted(lease)?;
-        }
         let is_above = |id: TenantId| state.tenant_chain(job.tenant).any(|(other, _)| other == id);
-        let by_class = self.by_class && state.is_preemptible(job) && state.preemption_priority(job) < self.priority;
         let reclaims_for = self.guarantors.first().copied();
+        let mut by_class = self.by_class && state.is_preemptible(job) && state.preemption_priority(job) < self.priority;
+        if !by_turn && let Err(protection) = state.may_be_preempted(lease) {
+            if reclaims_for.is_none_or(is_above) {
+                return Err(protection);
+            }
+            state.may_be_reclaimed(lease)?;
+            by_class = false;
+        }
         let ground = match reclaims_for {
             // A successor may be broken.
             _ if job.service().is_some() && job.service() == self.job.service() => return Err(Protection::NoGround),
@@ -257,7 +261,7 @@ impl<'a> PreemptionRights<'a> {
             return Err(Protection::Guarantee);
         }
         // Time slicing does not justify this, so it does not lift the preemption limit either.
-        state.may_be_preempted(lease)?;
+        state.may_be_reclaimed(lease)?;
         let borrowed = self.borrowed.get_or_init(|| Borrowed::without(state, &self.counted));
         let may_lose = loses().all(|loss| keeps(loss) || borrowed.has(token, loss.0, loss.2));
         if may_lose { Ok(Ground::Reclaim) } else { Err(Protection::Guarantee) }
@@ -370,7 +374,9 @@ impl State {
     }
 
     pub fn preempts_by_class(&self, job: &Job) -> bool {
-        self.class_of(job).is_some_and(|class| class.preempts)
+        let Some(class) = self.class_of(job) else { return false };
+        // The class may have begun to preempt, or been created anew, after it admitted the job.
+        class.preempts && (!self.is_closed_by_default() || self.class_admits(class, Some(job.tenant)))
     }
 
     /// Whether a job of higher priority may preempt this one.
@@ -403,6 +409,27 @@ impl State {
             return Err(Protection::Budget(made));
         }
         self.protected_until_ms(lease).map_or(Ok(()), |until_ms| Err(Protection::LeastRun { until_ms }))
+    }
+
+    /// Like [`State::may_be_preempted`], for a tenant that takes back what is guaranteed to it.
+    pub fn may_be_reclaimed(&self, lease: &Lease) -> Result<(), Protection> {
+        match self.may_be_preempted(lease) {
+            Err(Protection::LeastRun { .. }) => {
+                self.reclaimable_from_ms(lease).map_or(Ok(()), |until_ms| Err(Protection::LeastRun { until_ms }))
+            }
+            other => other,
+        }
+    }
+
+    /// Like [`State::protected_until_ms`], against a guarantee. Where the site caps the grace period, it also bounds
+    /// how long a borrower delays a guarantee, so earlier preemptions give no protection.
+    pub fn reclaimable_from_ms(&self, lease: &Lease) -> Option<u64> {
+        let planning = &self.meta.settings.planning;
+        if self.meta.level < 7 || planning.preempt_grace_ms == 0 {
+            return self.protected_until_ms(lease);
+        }
+        let until_ms = lease.started_ms.unwrap_or(lease.granted_ms).saturating_add(planning.min_run_ms);
+        (until_ms > self.meta.clock_ms).then_some(until_ms)
     }
 
     /// The rejection for preempting a protected lease.

@@ -112,9 +112,10 @@ fn times(state: &State, task: TaskKey) -> Vec<u64> {
             let asks = asks(&open, &shape, gpu_type.filter(|_| shape.gpus() > 0));
             PreemptionRights::new(&open, task, &asks, &BTreeMap::new())
         });
-        rights.as_ref()?.against(*token).is_ok().then_some(until_ms)
+        rights.as_ref()?.against(*token).ok()?;
+        Some(std::iter::once(until_ms).chain(state.reclaimable_from_ms(lease)))
     };
     let leases = state.leases.iter().map(|(token, lease)| (token, &lease.value));
-    let times: BTreeSet<u64> = leases.filter_map(until_ms).collect_compact();
+    let times: BTreeSet<u64> = leases.filter_map(until_ms).flatten().collect_compact();
     times.into_iter().collect()
 }

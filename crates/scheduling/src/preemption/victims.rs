@@ -84,7 +84,11 @@ impl PreemptibleLeases {
             let opens_ms = protected_until_ms.into_iter().chain(turn_ends_ms.filter(|_| !turn_ended));
             preemptible.next_ms = preemptible.next_ms.into_iter().chain(opens_ms).min();
             preemptible.turns |= turn_ended;
-            if !makes_room && !turn_ended {
+            if !makes_room && guarantees {
+                preemptible.next_ms = preemptible.next_ms.into_iter().chain(state.reclaimable_from_ms(lease)).min();
+            }
+            let may_end = makes_room || turn_ended || (guarantees && state.may_be_reclaimed(lease).is_ok());
+            if !may_end {
                 continue;
             }
             if by_class && makes_room {

@@ -130,3 +130,31 @@ fn a_job_that_is_preempted_after_its_time_limit_does_not_run_again() {
     let end = site.state.jobs.get(&id).unwrap().value.ended.as_ref();
     assert_eq!(end.map(|end| end.outcome), Some(TaskOutcome::TimedOut));
 }
+
+#[test]
+fn under_a_cap_earlier_preemptions_do_not_let_a_borrower_delay_a_guarantee() {
+    for (cap_ms, is_delayed) in [(5 * MINUTE, false), (0, true)] {
+        let mut site = site(SetTenant::default());
+        let guaranteed = Some([("h100".to_owned(), 8)].into());
+        site.tenant(SetTenant { name: "owner".into(), guaranteed, ..SetTenant::default() });
+        site.policy(SetPolicy { preempt_grace_ms: Some(cap_ms), preemptions: Some(1), ..SetPolicy::default() });
+        let (_, first) = run(&mut site, MINUTE);
+        let urgent = site.submit_of("high", "default", gpus(8));
+        preempt(&mut site);
+        site.cancel(urgent);
+        site.drain(first);
+        site.wait_ms(MINUTE);
+        let second = site.start()[0];
+        site.started(second);
+
+        let urgent = site.submit_of("high", "default", gpus(8));
+        assert!(site.plan().preempts.is_empty(), "it is still protected from a priority");
+        site.cancel(urgent);
+        site.submitted(job_request("owner", gpus(8), 0, &[], 0));
+        if is_delayed {
+            assert!(site.plan().preempts.is_empty());
+        } else {
+            assert_eq!(preempt(&mut site).0, [second]);
+        }
+    }
+}

@@ -283,7 +283,7 @@ impl<'a> PendingJob<'a> {
         let mut together: Option<PreemptionRights<'_>> = None;
         for (token, alone) in others.into_iter().zip(alone) {
             let right = alone.and_then(|_| together.get_or_insert_with(|| rights.clone()).against(token));
-            match right.and_then(|_| state.may_be_preempted(&state.leases.get(&token).ok_or(Protection::Gone)?.value)) {
+            match right.and_then(|_| state.may_be_reclaimed(&state.leases.get(&token).ok_or(Protection::Gone)?.value)) {
                 Ok(()) => {
                     together.iter_mut().for_each(|rights| rights.count(token));
                     leaving.push(token);
