@@ -86,7 +86,7 @@ pub fn suggest(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
 fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure> {
     const CHANGES: &str =
         "the job is unchanged. See ares update --help for what can be changed, or submit a new job with ares submit";
-    const NO_USERS: &str = "each job selects its tenant with submit --tenant";
+    const NO_USERS: &str = "list a tenant's users with ares tenant set TENANT --members";
     if let Some(failure) = named_by_kind(theirs, args) {
         return Some(failure);
     }
@@ -101,6 +101,9 @@ fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure>
     let changes_limit = is_verb(args, "update") && option(theirs) == option("--time");
     if let Some(ours) = option(theirs).filter(|_| of_a_job || changes_limit) {
         return Some(no_option.advise(format!("did you mean {ours}?")));
+    }
+    if theirs == "--direct-members" {
+        return Some(no_option.advise(client::commands::scheduler::tenant::NO_DIRECT_MEMBERS));
     }
     let names_users = ["--users", "--user", "--members"].contains(&theirs);
     let advice = sentence(theirs)

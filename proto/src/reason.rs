@@ -78,7 +78,7 @@ reasons! {
     QUOTA_PENDING ResourceExhausted "wait until some have started, or submit similar jobs as one --array, which counts once; operators \
          change the limits with ares tenant set TENANT --max-pending N or --max-pending-per-user N";
     PRIORITY_UNKNOWN NotFound "choose one from ares priority list";
-    PRIORITY_DENIED PermissionDenied "use another one: ares priority list; operators permit more with ares priority set NAME --value N --tenants T, \
+    PRIORITY_DENIED PermissionDenied "use another one: ares priority list; operators permit more with ares priority set NAME --tenants T, \
                     or ares policy set --max-priority N";
     CLAIMED FailedPrecondition "the free resources are reserved for another task";
     VICTIM_PROTECTED FailedPrecondition "the job cannot be preempted for this one";

@@ -290,7 +290,9 @@ async fn a_secure_cluster_authenticates_etcd_clients_by_name_and_token() {
         assert_eq!(kv.put(write).await.is_ok(), role == Role::User, "{name}");
         let mut read = Request::new(get("/user/a"));
         read.metadata_mut().insert("token", given.parse().expect("plain ASCII"));
-        assert_eq!(kv.range(read).await.expect("both may read").into_inner().kvs[0].value, "alice");
+        let value = kv.range(read).await.map(|found| found.into_inner().kvs[0].value.clone());
+        let expected = if name == "alice" { Ok("alice".into()) } else { Err(Code::PermissionDenied) };
+        assert_eq!(value.map_err(|refusal| refusal.code()), expected, "{name}");
     }
     running.stop().await;
 }

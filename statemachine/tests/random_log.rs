@@ -335,9 +335,12 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 max_pending: Some(u64::from(limit / 4 % 8)),
                 default_limit_ms: Some(u64::from(limit / 32) * 10_000),
                 owners: (limit % 3 == 0).then(|| vec!["bob".into()]),
-                members: (limit % 3 == 1).then(|| vec!["ada".into(), "bob".into(), sharing::TEAMMATE.into()]),
+                members: match limit % 3 {
+                    0 => Some(vec!["*".into()]),
+                    1 => Some(vec!["ada".into(), "bob".into(), sharing::TEAMMATE.into()]),
+                    _ => None,
+                },
                 members_read: (limit % 3 != 0).then_some(limit % 7 != 0),
-                direct_members: (limit % 4 < 2).then(|| (limit % 4 == 1).then(|| vec!["ada".into()])),
                 start_within_ms: (limit % 3 == 2).then(|| u64::from(limit % 2) * 60_000),
                 ..SetTenant::default()
             }))
@@ -440,7 +443,8 @@ fn settings() -> Settings {
 fn play(ops: &[Op]) -> (World, Vec<List>) {
     let mut world = World::with(settings());
     for (name, value, preempts) in [("low", -1, false), ("high", 3, true)] {
-        let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible: true };
+        let tenants = vec!["*".into()];
+        let set = SetPriority { name: name.into(), create: true, value, tenants, preempts, preemptible: true };
         world.run(Command::SetPriority(set));
     }
     world.run(idle::set_policy(IdleMode::Preempt));

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 
 use serde_json::{Value, json};
 
-use crate::api::http::ask;
+use crate::api::http::{ask, ask_with};
 use crate::harness::{Cluster, Ran, run};
 
 /// The commands that the warnings suggest, without `ares`.
@@ -60,7 +60,7 @@ fn lowering_a_maximum_lists_the_waiting_jobs_with_a_command_that_makes_them_fit(
 }
 
 #[test]
-fn no_command_lets_a_user_jump_the_queue_or_enter_a_closed_parent() {
+fn on_a_new_site_no_command_lets_a_user_jump_the_queue_or_leave_their_team() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     let token = cluster.ares(&["token", "create", "--user=ann", "--expires=1h"]).ok().out;
     let ann = |line: &str| {
@@ -69,17 +69,15 @@ fn no_command_lets_a_user_jump_the_queue_or_enter_a_closed_parent() {
         command.arg0(words[0]).env("ARES_TOKEN", token.trim());
         run(command)
     };
-    let doctor = || {
-        cluster.ares(&["doctor", "-o", "json"]).out.parse::<Value>().unwrap()["checks"]["max-priority"]["status"]
-            .clone()
-    };
-    cluster.ares(&["tenant", "create", "lab"]).ok();
-    cluster.ares(&["tenant", "create", "team", "--parent=lab"]).ok();
-    let old = ann("ares submit --hold --tenant=lab --nice=-5 -- true").ok().out.trim().to_owned();
-    cluster.ares(&["people", "set", "bob", "user"]).ok();
-    assert_eq!(doctor(), "warning");
+    cluster.ares(&["tenant", "create", "lab", "--members=ann"]).ok();
+    cluster.ares(&["tenant", "create", "team", "--parent=lab", "--members=ann"]).ok();
+    cluster.ares(&["tenant", "create", "other"]).ok();
+    ann("ares submit --hold --tenant=lab --priority=1 -- true").code(4);
+    ann("ares submit --hold -- true").code(4).says(&["lab, team"]);
+    cluster.ares(&["tenant", "set", "lab", "--default-for=ann"]).ok();
+    cluster.ares(&["policy", "set", "--max-priority=any"]).ok();
+    let old = ann("ares submit --hold --nice=-5 -- true").ok().out.trim().to_owned();
     cluster.ares(&["policy", "set", "--max-priority=0"]).ok();
-    assert_eq!(doctor(), "ok");
 
     let nice_of = |job: &str| cluster.json(&["show", job.trim()])["nice"].as_i64().unwrap_or(0);
     let own = cluster.submit(&["--hold", "--nice=-5", "--priority=9"], "true");
@@ -95,23 +93,27 @@ fn no_command_lets_a_user_jump_the_queue_or_enter_a_closed_parent() {
         assert_eq!(nice_of(&job), 0, "{line}");
     }
 
-    cluster.ares(&["tenant", "set", "lab", "--direct-members="]).ok();
-    for line in [
-        "ares submit --tenant=lab -- true",
-        "ares run --tenant=lab -- true",
-        "ares service deploy chat --tenant=lab --ready=/ -- true",
-        "sbatch --account=lab --wrap=true",
-        &format!("ares update {job} --set-tenant=lab"),
-        &format!("scontrol update JobId={job} Account=lab"),
-        &resubmit,
-    ] {
-        ann(line).says(&["not a direct member"]);
+    cluster.ares(&["tenant", "set", "lab", "--members=-ann", "--default-for="]).ok();
+    for tenant in ["lab", "default", "other"] {
+        for line in [
+            format!("ares submit --tenant={tenant} -- true"),
+            format!("ares run --tenant={tenant} -- true"),
+            format!("ares service deploy chat --tenant={tenant} --ready=/ -- true"),
+            format!("sbatch --account={tenant} --wrap=true"),
+            format!("ares update {job} --set-tenant={tenant}"),
+            format!("scontrol update JobId={job} Account={tenant}"),
+            resubmit.clone(),
+        ] {
+            let refused = ann(&line).says(&["not a member"]);
+            assert!(refused.out.is_empty(), "{line}: {refused:?}");
+        }
+        let body = json!({ "command": ["true"], "tenant": tenant }).to_string();
+        ask_with(&cluster, "POST /v1/jobs", &format!("Authorization: Bearer {}\r\n", token.trim()), &body, 403);
     }
-    ann("ares submit --hold --tenant=team -- true").ok();
-    cluster.ares(&["tenant", "set", "lab", "--default-for=bob"]).ok().says(&["--direct-members +bob"]);
-    cluster.ares(&["tenant", "set", "lab", "--direct-members=+bob"]).ok();
-    cluster.ares(&["people", "remove", "bob"]).ok();
-    assert_eq!(cluster.json(&["tenant", "show", "lab"])["direct_members"], json!([]));
-    cluster.ares(&["tenant", "set", "lab", "--direct-members=*"]).ok();
+    for line in ["ares submit --hold -- true", "sbatch --parsable --hold --wrap=true"] {
+        assert_eq!(cluster.json(&["show", ann(line).ok().out.trim()])["tenant"], "team", "{line}");
+    }
+    cluster.ares(&["tenant", "set", "lab", "--members=*"]).ok();
     ann("ares submit --hold --tenant=lab -- true").ok();
+    cluster.ares(&["tenant", "set", "lab", "--direct-members="]).code(2);
 }

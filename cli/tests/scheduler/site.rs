@@ -194,7 +194,7 @@ fn a_setting_that_cannot_work_warns_alike_in_its_command_and_in_a_file() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.agent("n1", &["--gpus", "sim:dgx1-v100", "--label", "rack=r1"]);
     cluster.until_ready(1);
-    let base = "tenants.lab = { members = ['root', 'nobody'], limit-gpus = 4, max-limit = '1h' }\n";
+    let base = "tenants.lab = { owners = ['nobody'], limit-gpus = 4, max-limit = '1h' }\n";
     let warnings = |err: &str| -> Vec<String> {
         err.lines().filter(|line| line.starts_with("WARNING")).map(str::to_owned).collect()
     };
@@ -202,9 +202,21 @@ fn a_setting_that_cannot_work_warns_alike_in_its_command_and_in_a_file() {
         ("partition set p --constraint a100|h100", "partitions.p.constraint = 'a100|h100'", "a100 or h100"),
         ("partition set p --constraint v100&rack!=r1", "partitions.p.constraint = 'v100&rack!=r1'", "v100&rack!=r1"),
         ("partition set p --constraint v100&rack", "partitions.p.constraint = 'v100&rack'", ""),
-        ("tenant create a --limit-types v10:1", "tenants.a.limit-types.v10 = 1", "v10"),
-        ("tenant create a --guarantee v100:9", "tenants.a.guarantee.v100 = 9", "9 v100"),
-        ("tenant create a --may-borrow false", "tenants.a.may-borrow = false", "borrow"),
+        (
+            "tenant create a --members * --limit-types v10:1",
+            "tenants.a = { members = '*', limit-types.v10 = 1 }",
+            "v10",
+        ),
+        (
+            "tenant create a --members * --guarantee v100:9",
+            "tenants.a = { members = '*', guarantee.v100 = 9 }",
+            "9 v100",
+        ),
+        (
+            "tenant create a --members * --may-borrow false",
+            "tenants.a = { members = '*', may-borrow = false }",
+            "borrow",
+        ),
         (
             "tenant create a --parent lab --guarantee v100:5",
             "tenants.a = { parent = 'lab', guarantee.v100 = 5 }",
@@ -216,11 +228,6 @@ fn a_setting_that_cannot_work_warns_alike_in_its_command_and_in_a_file() {
             "tenants.a = { parent = 'lab', default-limit = '2h' }",
             "1h",
         ),
-        (
-            "tenant create a --parent lab --members daemon",
-            "tenants.a = { parent = 'lab', members = 'daemon' }",
-            "+daemon",
-        ),
         ("tenant create a --parent lab --members nobody", "tenants.a = { parent = 'lab', members = 'nobody' }", ""),
         (
             "tenant create a --members nobody --default-for daemon",
@@ -228,11 +235,11 @@ fn a_setting_that_cannot_work_warns_alike_in_its_command_and_in_a_file() {
             "+daemon",
         ),
         (
-            "tenant create a --direct-members nobody --default-for daemon",
-            "tenants.a = { direct-members = 'nobody', default-for = 'daemon' }",
-            "--direct-members +daemon",
+            "priority create c --value 5 --preempts --tenants *",
+            "priorities.c = { value = 5, preempts = true, tenants = ['*'] }",
+            "preemptible",
         ),
-        ("priority create c --value 5 --preempts", "priorities.c = { value = 5, preempts = true }", "preemptible"),
+        ("tenant create a", "[tenants.a]", "--members"),
     ] {
         site(&cluster, &["apply", "--prune"], base).ok();
         let of_file = warnings(&site(&cluster, &["diff"], &format!("{base}{table}")).code(1).err);
@@ -250,7 +257,7 @@ fn no_list_of_users_takes_a_group_or_keeps_a_removed_user() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.ares(&["tenant", "create", "a"]).ok();
     cluster.ares(&["tenant", "create", "b", "--members", "leaver,nobody"]).ok();
-    for list in ["owners", "members", "direct-members", "default-for"] {
+    for list in ["owners", "members", "default-for"] {
         let option = format!("--{list}");
         cluster.ares(&["tenant", "set", "a", &option, "+@vision"]).refused(2, &["getent"]);
         site(&cluster, &["apply"], &format!("tenants.a.{list} = ['@vision']")).code(2).says(&["getent"]);
@@ -262,7 +269,7 @@ fn no_list_of_users_takes_a_group_or_keeps_a_removed_user() {
 
     assert_eq!(cluster.json(&["people", "remove", "leaver"])["left_tenants"], json!(["a", "b"]));
     let tenants = cluster.json(&["site", "export"])["tenants"].take();
-    assert_eq!(tenants["a"], json!({ "members": ["root"], "direct-members": [] }));
+    assert_eq!(tenants["a"], json!({}));
     assert_eq!(tenants["b"]["members"], json!(["nobody"]));
 }
 

@@ -394,7 +394,7 @@ fn a_jobs_pass_authenticates_as_its_user_until_the_attempt_ends() {
 #[test]
 fn tenant_owners_can_modify_the_tenants_jobs() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
-    cluster.ares(&["tenant", "create", "vision", "--owners", "carol, dave"]).ok();
+    cluster.ares(&["tenant", "create", "vision", "--owners", "carol, dave", "--members", "alice"]).ok();
     cluster.ares(&["tenant", "show", "vision"]).ok().shows(&["Owners", "carol, dave"]);
     let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| token(&cluster, user));
     let submit = |tenant: &str| {
@@ -418,7 +418,7 @@ fn job_output_is_readable_only_by_its_owner_tenant_owners_and_operators() {
     cluster.agent("cores", &["--run-as", &account()]);
     cluster.ares(&["people", "set", "oscar", "operator"]).ok();
     cluster.ares(&["people", "set", "victor", "viewer"]).ok();
-    cluster.ares(&["tenant", "create", "vision", "--owners", "carol"]).ok();
+    cluster.ares(&["tenant", "create", "vision", "--owners", "carol", "--members", "alice"]).ok();
     let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| token(&cluster, user));
     let [oscar, victor] = ["oscar", "victor"].map(|user| token(&cluster, user));
 
@@ -500,7 +500,7 @@ fn only_members_submit_to_a_tenant_and_others_see_its_jobs_redacted() {
     cluster.ares(&["tenant", "show", "vision"]).ok().shows(&["Members", "alice, dave"]);
     let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| token(&cluster, user));
     let submit = ["submit", "--hold", "--tenant", "vision", "--label", "topic=hush", "--", "echo", "hush"];
-    let wanted = ["takes jobs of alice, dave (owners: carol)", "you are bob (by the token \"bob\")", "TENANT_DENIED"];
+    let wanted = ["you are bob (by the token \"bob\")", "TENANT_DENIED"];
     by(&bob, &cluster, &submit).refused(4, &wanted);
     let job = by(&alice, &cluster, &submit).ok().out.trim_end().to_owned();
     by(&carol, &cluster, &["show", &job]).ok().shows(&["echo hush", "topic=hush"]);
@@ -515,7 +515,9 @@ fn only_members_submit_to_a_tenant_and_others_see_its_jobs_redacted() {
     people("-bob").ok().says(&["members: alice, dave)"]);
     people("-bob").refused(2, &["\"bob\" is not one of the members"]);
     by(&bob, &cluster, &submit).refused(4, &wanted);
-    people("").ok().says(&["members: all users"]);
+    people("").ok();
+    by(&alice, &cluster, &submit).code(4);
+    people("*").ok();
     by(&bob, &cluster, &submit).ok();
 }
 

@@ -12,6 +12,7 @@ pub mod hostlist;
 pub mod lease;
 pub mod log_event;
 pub mod log_notice;
+pub mod members;
 pub mod pending;
 pub mod release;
 pub mod removal;

@@ -49,6 +49,7 @@ preemptible = true
 [priorities.urgent]
 value = 100
 preempts = true
+tenants = ["*"]
 
 [roles]
 olga = "admin"

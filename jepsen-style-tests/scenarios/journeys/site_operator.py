@@ -208,7 +208,7 @@ def maintenance_window(lab: Lab) -> None:
 @JOURNEY.step
 def usage_report(lab: Lab) -> None:
     olga, dave = lab.users["olga"], lab.users["dave"]
-    olga.run("ares tenant create billed")
+    olga.run("ares tenant create billed --members dave")
     jobs = [dave.submit(f"--tenant billed --gpus {gpus} -- sleep 2") for gpus in (1, 4)]
     gpu_ms = sum(dave.await_end(job)["gpu_ms"] for job in jobs)
     require(gpu_ms >= 5 * 2000, f"only {gpu_ms} GPU-ms were charged")

@@ -34,8 +34,8 @@ TIMEOUT_SECONDS = 180
 HTTP_METHODS = {"get", "put", "post", "delete", "options", "head", "patch", "trace"}
 # Released request patterns, each with a successor that accepts all the same strings.
 WIDER_PATTERNS = [("^[a-z0-9._-]+$", "^[a-zA-Z0-9._@-]+$")]
-# Released fields of a job that were removed on purpose. The changelog has the upgrade step of each.
-REMOVED_FIELDS = {"container_env"}
+# The locations of released fields that were removed on purpose. The changelog has the upgrade step of each.
+REMOVED_FIELDS = re.compile(r"\b(container_env|direct_members)\b|[Rr]eport.*\bpartial\b")
 # Fields of responses that were null only under a leader that is no longer served, as the ends of their locations.
 NEVER_NULL = ("Node.jobs type", "nodes.[].jobs type", "/v1/nodes/{name} 200 application/json.jobs type")
 DAY_MS = 24 * 3600 * 1000
@@ -80,7 +80,7 @@ def differences(expected: object, actual: object, path: str) -> Iterator[str]:
         for key, value in expected.items():
             if key in actual:
                 yield from differences(value, actual[key], f"{path}[{key}]")
-            else:
+            elif not REMOVED_FIELDS.search(f"{path}[{key}]"):
                 yield f"{path}[{key}] is missing"
     elif isinstance(expected, list) and isinstance(actual, list) and len(expected) == len(actual):
         for index, value in enumerate(expected):
@@ -228,6 +228,8 @@ def expect_keys(subject: str, expected: object, actual: object) -> None:
     """Requires the same keys with the same types, whatever their values."""
     current = key_types(actual)
     for key, types in key_types(expected).items():
+        if key not in current and REMOVED_FIELDS.search(f"{subject} {key}"):
+            continue
         if key not in current:
             raise Failure(f"{subject}: {key} is missing")
         if types and current[key] - types:
@@ -257,8 +259,11 @@ def check_site_files(cluster: StoredCluster, fixtures: Path) -> None:
     """Both released files must still describe this cluster, and an export must keep every line."""
     # An export spells out every limit, and the fixtures leave this one of RAISED_DEFAULTS unset.
     export = cluster.dir / "site-export.toml"
-    export.write_text(read_fixture(fixtures / export.name).replace('upload-keep = "7d"', 'upload-keep = "30d"'))
-    for file in (fixtures / "site.toml", export):
+    for file in (cluster.dir / "released-site.toml", export):
+        text = read_fixture(fixtures / file.name.removeprefix("released-"))
+        # The cluster keeps this list until it rises to the latest level, but a file can no longer state it.
+        text = re.sub(r"(?m)^direct-members = .*\n", "", text)
+        file.write_text(text.replace('upload-keep = "7d"', 'upload-keep = "30d"'))
         expect(f"changes of {file.name}", [], cluster.json("site", "diff", file))
     recorded = set(export.read_text().splitlines())
     expect("lines missing in the export", set(), recorded - set(cluster.invoke("site", "export").splitlines()))
@@ -342,7 +347,7 @@ def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
         is_widened = (old, new) in WIDER_PATTERNS or (wider is not None and new is not None and wider(old, new) == new)
         # Release 0.2.0 has no schema for downloads.
         is_download = at.endswith("octet-stream type") and new == ["string"]
-        is_removed = new is None and not REMOVED_FIELDS.isdisjoint(re.split("[. ]", at))
+        is_removed = new is None and REMOVED_FIELDS.search(at)
         is_never_null = at.endswith(NEVER_NULL) and new == [kind for kind in old if kind != "null"]
         if new != old and not (is_widened or is_download or is_removed or is_never_null):
             yield f"OpenAPI: {at} is {'missing' if new is None else new}, expected {old}"

@@ -105,6 +105,15 @@ def check_held_jobs(cluster: StoredCluster) -> None:
     cluster.invoke("wait", ON_TOP)
 
 
+def check_migrated_access(cluster: StoredCluster) -> None:
+    """The latest level writes out who could submit, and has the new defaults."""
+    expected = {
+        "policy": {"max-priority": 0, "preempt-grace": "5m", "gpu-sharing": "same-user"},
+        "tenants": {"default": {"members": ["*"]}, "lab": {"members": ["root"], "members-read": True}},
+    }
+    expect("the site at the latest level", expected, cluster.json("site", "export"))
+
+
 def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
     recorded = recorded_output(fixtures / "site.jsonl")
     with StoredCluster(binary, work, server_options=[f"--service-listen={service_address(work)}"]) as cluster:
@@ -125,6 +134,7 @@ def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
         cluster.eventually(partial(check_http, cluster, fixtures))
         cluster.eventually(partial(check_metrics, cluster, fixtures))
         cluster.invoke("cluster", "level", str(cluster.json("version")["known_level"]))
+        check_migrated_access(cluster)
         check_held_jobs(cluster)
         cluster.invoke("verify")
     print("Its held jobs resume and get their inputs, and its service, JSON keys and metrics work.")
@@ -151,7 +161,7 @@ def check_backup(binary: Path, fixtures: Path, work: Path) -> None:
         expect(f"job {ON_TOP}", {"name": "on-top"}, cluster.json("show", ON_TOP))
         expect("services", [{"name": "model", "tokens": [{"name": "chat"}]}], cluster.json("service", "list"))
         expect("reservations", recorded["reservation list"], cluster.json("reservation", "list"))
-        check_site_files(cluster, fixtures)
+        check_migrated_access(cluster)
         cluster.invoke("verify")
     print("The backup has its holds, removals, inputs, service, tenant and reservation after a restore.")
 

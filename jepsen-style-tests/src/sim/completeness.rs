@@ -67,10 +67,7 @@ mod tests {
              SetTenant.start_within_ms SetTenant.start_share_ppm",
             "no decision depends on them",
         ),
-        (
-            "SetTenant.owners SetTenant.members SetTenant.direct_members SetTenant.members_read",
-            "there is no authentication",
-        ),
+        ("SetTenant.owners SetTenant.direct_members SetTenant.members_read", "there is no authentication"),
         ("SetPolicy.keep_files_ms SetPolicy.agents_keep_ms", "the shortest retention is longer than a run"),
         ("SubmitJob.request_digest", "the API sets it when it adds job defaults"),
         ("JobOptions.abroad", "the federation tier covers it"),

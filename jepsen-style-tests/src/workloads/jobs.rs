@@ -35,10 +35,16 @@ const MAX_CONCURRENT_TASKS: u32 = 2;
 
 /// Lets urgent jobs preempt low-priority ones, at any time and without limit.
 pub async fn allow_preemption(client: &Client) -> Result<(), proto::Error> {
-    let urgent = v1::Priority { name: URGENT.into(), value: 100, preempts: true, ..Default::default() };
+    let tenants = vec!["default".to_owned()];
+    let urgent = v1::Priority { name: URGENT.into(), value: 100, tenants, preempts: true, preemptible: false };
     let low = v1::Priority { name: LOW.into(), preemptible: true, ..Default::default() };
     for priority in [urgent, low] {
-        let create = v1::SetPriorityRequest { request_id: proto::request_id(), create: true, priority: Some(priority) };
+        let create = v1::SetPriorityRequest {
+            request_id: proto::request_id(),
+            create: true,
+            priority: Some(priority),
+            keep: Vec::new(),
+        };
         client.set_priority(create).await?;
     }
     let policy = v1::SetPolicyRequest {

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::jobs::history::HistoryReadError;
 use super::security::users::ResponseStream;
-use super::{Api, requests};
+use super::{Api, errors, requests};
 use crate::auth::authenticate::Person;
 
 /// Keys of one page: `MAX_PAGE_SIZE` by default and at most with values, `MAX_KEYS_ONLY_PAGE_SIZE` at most without.
@@ -40,6 +40,9 @@ impl v1::keyspace_server::Keyspace for Api {
         let (person, request) = requests::split_caller(request);
         let state = self.read(request.read).await?;
         let revision = state.meta.rev;
+        if !request.prefix {
+            check_visible(&state, person.as_ref(), &request.key)?;
+        }
         let page = self.read_keys(&state, person.as_ref(), move |keyspace| page(keyspace, &request, revision));
         page.await.map(Response::new)
     }
@@ -88,6 +91,11 @@ impl Api {
         });
         found.await
     }
+}
+
+/// Refuses the read of another user's key.
+pub(super) fn check_visible(state: &State, reader: Option<&Person>, key: &str) -> Result<(), Status> {
+    state.check_key_visible(reader.map(Person::reader), key).map_err(|rejection| errors::rejected(&rejection))
 }
 
 /// The result of `read` on the keyspace with its history, as `reader` may see it; an error if a row that it needed can't

@@ -82,6 +82,8 @@ pub struct Api {
     watches: Quota,
     /// Locked while a whole state is verified: this takes a core for seconds, and any client may ask for it.
     judging: Arc<Mutex<()>>,
+    /// Locked from reading a priority class or a partition until its change is committed.
+    settings_turn: Arc<Mutex<()>>,
     /// Set when the server accepts no more connections.
     is_stopping: watch::Sender<bool>,
 }
@@ -113,6 +115,7 @@ impl Api {
             scans: Quota::new(keyspace::MAX_SCANS_PER_USER),
             watches: Quota::new(etcd::watches::MAX_WATCHES_PER_USER),
             judging,
+            settings_turn: Default::default(),
             is_stopping: watch::Sender::new(false),
         }
     }

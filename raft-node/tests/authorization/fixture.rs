@@ -58,7 +58,8 @@ impl Site {
         let sharing = SetTenant { name: "default".into(), members, members_read, ..Default::default() };
         run(&site.running, Command::SetTenant(sharing.into())).await;
         let default_for = Some(vec!["bob".into()]);
-        let of_bob = SetTenant { name: "other".into(), create: true, default_for, ..Default::default() };
+        let members = default_for.clone();
+        let of_bob = SetTenant { name: "other".into(), create: true, members, default_for, ..Default::default() };
         run(&site.running, Command::SetTenant(of_bob.into())).await;
         for name in ["bob", "alice"] {
             site.add_person(name).await;

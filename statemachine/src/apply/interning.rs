@@ -138,6 +138,9 @@ impl State {
         if before < 6 && level >= 6 {
             self.meta.settings.planning.uploads.raise();
         }
+        if before < 7 && level >= 7 {
+            self.migrate_access();
+        }
         if before >= 2 || level < 2 {
             return;
         }

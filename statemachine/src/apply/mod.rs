@@ -20,7 +20,7 @@ mod services;
 mod timers;
 mod uploads;
 
-pub(crate) use cluster::tenant::check_member_lists;
+pub use cluster::secure_defaults::MigratedSetting;
 pub use deduplication::request_digest;
 pub use interning::MAX_GANG_NODES;
 pub use jobs::submit::{

@@ -122,7 +122,10 @@ impl Draft {
                 let generation = state.service(name)?.previous.as_ref()?.generation;
                 (format!("service {name}"), format!("rolled back to generation {generation}"))
             }
-            Command::RemoveService { name } => (format!("service {name}"), "removed".to_owned()),
+            Command::RemoveService { name } => match state.kept_service_names.get(name) {
+                Some(owner) => (format!("service {name}"), format!("its name is no longer kept for {owner}")),
+                None => (format!("service {name}"), "removed".to_owned()),
+            },
             Command::CreateServiceToken { service, name, lasts_ms, .. } => {
                 (format!("service {service}"), format!("token {name} created, for {}", span(*lasts_ms)))
             }

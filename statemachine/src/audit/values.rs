@@ -220,8 +220,10 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         values.push(("limit-gpus-per-user", or_none(*limit_gpus_per_user)));
         values.push(("limit-jobs-per-user", or_none(*limit_jobs_per_user)));
     }
-    if state.meta.level >= 6 {
+    if state.meta.level == 6 {
         values.push(("direct-members", direct_members.as_ref().map_or("*".to_owned(), |names| text(&names.join(",")))));
+    }
+    if state.meta.level >= 6 {
         values.push(("members-read", first_shared_job.is_some().to_string()));
     }
     values
@@ -229,7 +231,7 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
 
 fn priority(state: &State, priority: &Priority) -> Values {
     let Priority { value, tenants, preempts, preemptible } = priority;
-    let tenants: Vec<&str> = tenants.iter().filter_map(|id| Some(state.tenants.get(id)?.name.as_str())).collect();
+    let tenants: Vec<&str> = tenants.iter().filter_map(|id| state.listed_tenant_name(*id)).collect();
     vec![
         ("value", value.to_string()),
         ("tenants", text(&tenants.join(","))),
@@ -242,7 +244,7 @@ fn reservation(state: &State, window: &Reservation) -> Values {
     let (tenants, users) = match &window.whom {
         ReservationPurpose::Maintenance => (Vec::new(), Vec::new()),
         ReservationPurpose::Jobs { tenants, users } => (
-            tenants.iter().filter_map(|id| Some(state.tenants.get(id)?.name.as_str())).collect(),
+            tenants.iter().filter_map(|id| state.listed_tenant_name(*id)).collect(),
             users.iter().map(|id| state.user_name(*id)).collect(),
         ),
     };

@@ -48,6 +48,7 @@ impl State {
         (self.people, self.access, self.removed_machines) = Default::default();
         (self.index.access, self.index.removed_replicas) = Default::default();
         self.meta.invitations.clear();
+        self.kept_service_names = Default::default();
         for (name, _) in self.services.clone().iter() {
             self.services.update(name, |service| service.tokens.clear());
         }

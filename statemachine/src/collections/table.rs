@@ -138,7 +138,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     }
 
     /// Rows in key order.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> + Clone {
         self.rows.iter().map(|(key, row)| (key, row.as_ref()))
     }
 

@@ -423,7 +423,7 @@ pub struct CreateReservation {
     pub name: String,
     /// No job may use the nodes.
     pub maintenance: bool,
-    /// Tenants and users that may use it, unless it is for maintenance; both empty = all.
+    /// Tenants and users that may use it, unless it is for maintenance; `*` = all.
     pub tenants: Vec<String>,
     pub users: Vec<String>,
     pub nodes: NodeSelection,
@@ -593,7 +593,7 @@ pub struct SetTenant {
     /// Replaces the whole list; or adds and removes, if each name begins with + or -.
     #[serde(with = "Extension::<29>")]
     pub owners: Option<Vec<String>>,
-    /// Replaced or edited like the previous field; empty = all users.
+    /// Replaced or edited like the previous field.
     #[serde(with = "Extension::<38>")]
     pub members: Option<Vec<String>>,
     /// One of `WAIT_BOUNDS_MS`; 0 = no wait objective.
@@ -612,7 +612,7 @@ pub struct SetTenant {
     pub limit_gpus_per_user: Option<Option<u32>>,
     #[serde(with = "Extension::<203>")]
     pub limit_jobs_per_user: Option<Option<u32>>,
-    /// Replaced or edited like `owners`. An empty list admits nobody; the inner `None` admits all members.
+    /// Refused from level 7. An empty list admits nobody; the inner `None` admits all members.
     #[serde(with = "Extension::<212>")]
     pub direct_members: Option<Option<Vec<String>>>,
     /// Whether its members may read each other's jobs from now on.
@@ -626,7 +626,7 @@ pub struct SetPriority {
     pub name: String,
     pub create: bool,
     pub value: i32,
-    /// Empty = all tenants may use it.
+    /// The tenants that may use it; `*` = all.
     pub tenants: Vec<String>,
     pub preempts: bool,
     pub preemptible: bool,

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::extension::Extension;
 use crate::id::{Revision, SessionId};
 use crate::keyspace::{KeyRange, Kv};
 
@@ -12,6 +13,20 @@ pub struct Txn {
     pub compares: Vec<Compare>,
     pub then: Vec<KeyOp>,
     pub otherwise: Vec<KeyOp>,
+    #[serde(with = "Extension::<258>")]
+    pub access: KeyAccess,
+}
+
+/// The keys that a transaction may use. The leader decides it, by the caller's credential.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyAccess {
+    /// Keys without an owner. New keys have none.
+    #[default]
+    Shared,
+    /// Also the actor's keys. New keys are the actor's.
+    Own,
+    /// Every key, as an admin. New keys are the actor's.
+    All,
 }
 
 /// Holds if every key in the span has this relation to the operand. An empty span is treated as one key with zero

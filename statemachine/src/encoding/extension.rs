@@ -283,6 +283,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 254, of: "Planning", name: "agents_keep_ms", level: 7 },
     Field { number: 255, of: "SetPolicy", name: "keep_files_ms", level: 7 },
     Field { number: 256, of: "SetPolicy", name: "agents_keep_ms", level: 7 },
+    Field { number: 257, of: "UserKey", name: "owner", level: 7 },
+    Field { number: 258, of: "Txn", name: "access", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -21,6 +21,20 @@ impl State {
         Err(Rejection::new(Code::PriorityDenied, detail))
     }
 
+    /// A cap of 0 lets nobody move ahead, so where the default class is below 0, that class's value is the cap.
+    pub(crate) fn check_above_default_class(
+        &self,
+        is_operator: bool,
+        priority: i32,
+        value: i32,
+    ) -> Result<(), Rejection> {
+        if self.meta.level < 7 || self.priority_cap(is_operator) != Some(0) || priority == 0 || priority <= value {
+            return Ok(());
+        }
+        let detail = format!("priority is {priority}, the limit is that of the default class, {value}");
+        Err(Rejection::new(Code::PriorityDenied, detail))
+    }
+
     /// Whether a negative nice value from this caller counts as 0.
     pub fn ignores_negative_nice(&self, is_operator: bool) -> bool {
         self.meta.level >= 6 && self.priority_cap(is_operator).is_some()

@@ -46,7 +46,7 @@ impl KeyRange {
     }
 
     /// A lower bound of the range's keys.
-    pub(crate) fn first(&self) -> &str {
+    pub fn first(&self) -> &str {
         match std::str::from_utf8(&self.key) {
             Ok(text) => text,
             Err(error) => std::str::from_utf8(&self.key[..error.valid_up_to()]).unwrap_or_default(),

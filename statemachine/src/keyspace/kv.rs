@@ -23,8 +23,7 @@ pub struct Kv {
 impl Kv {
     pub(crate) fn from_user_key(key: String, record: &Versioned<UserKey>) -> Self {
         let (create_rev, mod_rev, version) = revisions_of(record);
-        let UserKey { value, session } = record.value.clone();
-        Self { key, value, create_rev, mod_rev, version, session }
+        Self { key, value: record.value.value.clone(), create_rev, mod_rev, version, session: record.value.session }
     }
 }
 

@@ -19,7 +19,8 @@
 //! revision. Two things cause no event: an ended job that leaves memory (its keys stay, and are read from history), and
 //! retention, which drops whole hours of history.
 //!
-//! In a secure cluster most readers see only a part of `/jobs/ID` ([`crate::auth::redaction`]).
+//! In a secure cluster most readers see only a part of `/jobs/ID` ([`crate::auth::redaction`]), and only
+//! their own [`user_keys`].
 
 mod key;
 mod key_range;
@@ -194,8 +195,8 @@ impl<'a> Keyspace<'a> {
                 let fences = gpus.iter().map(|gpu| (Key::GpuFence(*gpu).to_string(), None));
                 fences.chain(one(Key::Node(name.clone()), None)).collect()
             }
-            Change::UserKey { key, now, .. } => {
-                vec![(key.clone(), now.as_ref().map(|record| record.value.value.clone()))]
+            Change::UserKey { .. } => {
+                Vec::from_iter(self.user_key_change(event).map(|change| (change.key, change.now.map(|kv| kv.value))))
             }
         }
     }
@@ -255,7 +256,7 @@ impl<'a> Keyspace<'a> {
             }
             Key::User(_) => {
                 let key = key.to_string();
-                return state.user_keys.get(&key).map(|record| Kv::from_user_key(key, record));
+                return state.key_rights(self.reader).view(&key, state.user_keys.get(&key)?);
             }
         };
         let (create_rev, mod_rev, version) = key_revisions;

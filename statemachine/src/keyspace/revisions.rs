@@ -28,12 +28,19 @@ impl KeyChange {
 }
 
 impl<'a> Keyspace<'a> {
+    /// What the event did to a client's own key, if the reader sees that key.
+    pub(super) fn user_key_change(&self, event: &Event) -> Option<KeyChange> {
+        let Change::UserKey { key, before, now } = &event.what else { return None };
+        let rights = self.state.key_rights(self.reader);
+        let before = before.as_deref().and_then(|record| rights.view(key, record));
+        let now = now.as_deref().and_then(|record| rights.view(key, record));
+        if before.is_none() && now.is_none() { None } else { Some(KeyChange { key: key.clone(), now, before }) }
+    }
+
     /// The keys of the span that an event changed.
     pub fn changes(&self, event: &Event, span: &KeyRange) -> Vec<KeyChange> {
-        if let Change::UserKey { key, before, now } = &event.what {
-            let shown = |record| Kv::from_user_key(key.clone(), record);
-            let (before, now) = (before.as_deref().map(shown), now.as_deref().map(shown));
-            return if span.has(key) { vec![KeyChange { key: key.clone(), now, before }] } else { Vec::new() };
+        if let Change::UserKey { key, .. } = &event.what {
+            return if span.has(key) { Vec::from_iter(self.user_key_change(event)) } else { Vec::new() };
         }
         if span.is_in(USER_PREFIX) {
             return Vec::new();

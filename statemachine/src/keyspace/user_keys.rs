@@ -1,14 +1,19 @@
 //! Keys that clients write themselves, below `/user/`, as etcd's `put`, `del` and `txn` do. A key can belong to a
 //! session, which etcd calls a lease: then it ends with it.
+//!
+//! In a secure cluster a key is its creator's. Others do not see it, unless it has a session. Then they see it without
+//! its value, because etcd's locks and elections queue by such keys, and would otherwise have one holder for each user.
 
 use bytes::Bytes;
 
+use crate::auth::redaction::Reader;
 use crate::command::context::Ctx;
-use crate::command::txn::{Compare, Operand, Relation};
+use crate::command::txn::{Compare, KeyAccess, Operand, Relation};
+use crate::command::{Code, Rejection};
 use crate::event::{Change, Event};
 use crate::id::SessionId;
-use crate::keyspace::KeyRange;
-use crate::record::{UserKey, Versioned};
+use crate::keyspace::{KeyRange, Kv};
+use crate::record::{Role, UserKey, Versioned};
 use crate::state::{Index, State};
 
 /// The folder of these keys.
@@ -18,26 +23,58 @@ pub(crate) const MAX_KEYS: usize = 20_000;
 /// Maximum bytes of all keys and their values.
 pub(crate) const MAX_TOTAL_BYTES: u64 = 128 << 20;
 
+/// Whose keys a caller may read and change, beside the shared ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyRights<'a> {
+    Nobody,
+    User(&'a str),
+    All,
+}
+
+impl KeyRights<'_> {
+    pub(crate) fn covers(self, key: &UserKey) -> bool {
+        key.owner.as_deref().is_none_or(|owner| self == Self::All || self == KeyRights::User(owner))
+    }
+
+    /// The key as the caller sees it.
+    pub(crate) fn view(self, key: &str, record: &Versioned<UserKey>) -> Option<Kv> {
+        let kv = Kv::from_user_key(key.to_owned(), record);
+        if self.covers(&record.value) {
+            return Some(kv);
+        }
+        if kv.session == SessionId(0) { None } else { Some(Kv { value: Bytes::new(), ..kv }) }
+    }
+
+    /// Refuses another user's key.
+    pub(crate) fn check(self, state: &State, key: &str) -> Result<(), Rejection> {
+        let Some(record) = state.user_keys.get(&key.to_owned()) else { return Ok(()) };
+        if self.covers(&record.value) {
+            return Ok(());
+        }
+        let owner = record.value.owner.as_deref().unwrap_or_default();
+        Err(Rejection::new(Code::NotOwner, format!("key {:?} is {owner}'s", crate::text::clip(key))))
+    }
+}
+
 impl Compare {
-    pub(crate) fn holds(&self, state: &State) -> bool {
-        let mut records = state.user_keys_in(&self.span).map(|(_, record)| record).peekable();
-        match records.peek() {
+    pub(crate) fn holds(&self, state: &State, rights: KeyRights<'_>) -> bool {
+        let mut keys = state.visible_keys_in(&self.span, rights).peekable();
+        match keys.peek() {
             None => self.fits(None),
-            Some(_) => records.all(|record| self.fits(Some(record))),
+            Some(_) => keys.all(|kv| self.fits(Some(&kv))),
         }
     }
 
-    fn fits(&self, record: Option<&Versioned<UserKey>>) -> bool {
-        let number = |of: fn(&Versioned<UserKey>) -> u64, operand: i64| {
-            i64::try_from(record.map_or(0, of)).unwrap_or(i64::MAX).cmp(&operand)
-        };
+    fn fits(&self, record: Option<&Kv>) -> bool {
+        let number =
+            |of: fn(&Kv) -> u64, operand: i64| i64::try_from(record.map_or(0, of)).unwrap_or(i64::MAX).cmp(&operand);
         let order = match &self.to {
             Operand::Version(operand) => number(|record| record.version.into(), *operand),
             Operand::CreateRevision(operand) => number(|record| record.create_rev.0, *operand),
             Operand::ModRevision(operand) => number(|record| record.mod_rev.0, *operand),
-            Operand::Session(operand) => number(|record| record.value.session.0, *operand),
+            Operand::Session(operand) => number(|record| record.session.0, *operand),
             Operand::Value(operand) => match record {
-                Some(record) => record.value.value.cmp(operand),
+                Some(record) => record.value.cmp(operand),
                 None => return false,
             },
         };
@@ -58,6 +95,32 @@ impl State {
     ) -> impl Iterator<Item = (&'a String, &'a Versioned<UserKey>)> {
         let rows = self.user_keys.range(span.first().to_owned()..);
         rows.skip_while(move |(key, _)| key.as_bytes() < &span.key[..]).take_while(move |(key, _)| span.has(key))
+    }
+
+    pub(crate) fn visible_keys_in<'a>(&'a self, span: &'a KeyRange, rights: KeyRights<'a>) -> impl Iterator<Item = Kv> {
+        self.user_keys_in(span).filter_map(move |(key, record)| rights.view(key, record))
+    }
+
+    /// Without a reader, as in an open cluster, nothing is hidden.
+    pub(crate) fn key_rights<'a>(&self, reader: Option<Reader<'a>>) -> KeyRights<'a> {
+        match reader {
+            Some(Reader { name, role }) if role.min(self.role_of(name)) < Role::Admin => KeyRights::User(name),
+            _ => KeyRights::All,
+        }
+    }
+
+    /// What a transaction of this caller may use.
+    pub fn key_access(&self, reader: Option<Reader<'_>>) -> KeyAccess {
+        if reader.is_none() || !self.is_closed_by_default() {
+            return KeyAccess::Shared;
+        }
+        if self.key_rights(reader) == KeyRights::All { KeyAccess::All } else { KeyAccess::Own }
+    }
+
+    /// Refuses a read of one key that the reader cannot see, which would otherwise seem not to exist.
+    pub fn check_key_visible(&self, reader: Option<Reader<'_>>, key: &str) -> Result<(), Rejection> {
+        let has_session = self.user_keys.get(&key.to_owned()).is_some_and(|it| it.value.session != SessionId(0));
+        if has_session { Ok(()) } else { self.key_rights(reader).check(self, key) }
     }
 
     /// The keys that are deleted when this session ends.

@@ -36,6 +36,9 @@ pub struct UserKey {
     pub value: Bytes,
     /// The session whose end deletes the key; 0 = none.
     pub session: SessionId,
+    /// Its creator. `None` if it is shared, as in an open cluster and below level 7.
+    #[serde(with = "Extension::<257>")]
+    pub owner: Option<String>,
 }
 
 /// What the request with this id did, so that a repeat gets the same reply and has no new effect. Stored only with an

@@ -60,7 +60,7 @@ pub struct Policy {
     /// People who may change the jobs of this tenant and of those below it, in a secure cluster.
     #[serde(with = "Extension::<28>")]
     pub owners: Vec<String>,
-    /// People who may submit to this tenant and to those below it, beside its owners, in a secure cluster; empty = all.
+    /// Who may submit to this tenant, beside its owners, in a secure cluster. `vocabulary::members` has the rule.
     #[serde(with = "Extension::<37>")]
     pub members: Vec<String>,
     /// Target wait time for jobs of this tenant and its descendants. It is only measured, and does not affect
@@ -79,7 +79,7 @@ pub struct Policy {
     /// Jobs that each user may run there at once.
     #[serde(with = "Extension::<200>")]
     pub limit_jobs_per_user: Option<u32>,
-    /// The only members who may submit to this tenant itself, where its descendants' limits don't apply; absent = all.
+    /// Below level 7: the only members who may submit to this tenant itself; absent = all.
     #[serde(with = "Extension::<211>")]
     pub direct_members: Option<Vec<String>>,
     /// Set while its members may read each other's jobs. Earlier jobs stay private, since their output may hold secrets.
@@ -229,7 +229,7 @@ pub struct Usage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Priority {
     pub value: i32,
-    /// Tenants that may use it, with all tenants below them; empty = all.
+    /// Tenants that may use it, with all tenants below them. See `State::class_admits`.
     pub tenants: Vec<TenantId>,
     /// Its jobs may preempt preemptible jobs of a lower priority.
     pub preempts: bool,

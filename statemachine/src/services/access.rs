@@ -1,16 +1,19 @@
 //! Who may call and manage a service in a secure cluster.
 
-use crate::apply::check_member_lists;
 use crate::auth::redaction::Reader;
 use crate::record::{Role, Service};
 use crate::state::State;
+use crate::tenants::members_at_level_6;
 
 impl State {
     /// Operators get no access by their role: a call spends the owner's quota.
     pub fn may_call(&self, service: &Service, Reader { name, role }: Reader<'_>) -> bool {
         let is_member = || {
-            let tenant = self.index.tenant_by_name.get(&service.settings.allowed_tenant);
-            tenant.is_some_and(|tenant| check_member_lists(self, name, *tenant).is_ok())
+            let Some(tenant) = self.index.tenant_by_name.get(&service.settings.allowed_tenant) else { return false };
+            if self.meta.level < 7 {
+                return members_at_level_6::check_lists(self, name, *tenant).is_ok();
+            }
+            self.subtree(*tenant).into_iter().any(|id| self.is_member(name, id))
         };
         role.min(self.role_of(name)) >= Role::User && (name == service.owner || is_member())
     }

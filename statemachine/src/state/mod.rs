@@ -76,6 +76,8 @@ pub struct State {
     /// Managed checkpoints, which may outlive their job's record. Change it through `store_checkpoints`.
     pub checkpoints: Table<JobId, CheckpointSet>,
     pub services: Table<String, Service>,
+    /// The user of each removed service of a secure cluster, by its name.
+    pub kept_service_names: Table<String, String>,
     /// Orders to delete files, by their own token. They are kept as long as the history.
     pub removals: Table<Token, Removal>,
     /// Last token granted for each GPU, for `/fencing/gpu/`.

@@ -20,6 +20,6 @@ fn _fields_are_shared(state: State) {
         meta jobs bodies tasks leases nodes allocs classes tenants queues priorities claims reservations runs
         sessions locks user_keys requests ended buckets names last_use people access removed_machines audit spent
         waits totals gpu_time node_capacity partners guests uploads
-        checkpoints services removals gpu_tokens index events event_bytes archived
+        checkpoints services kept_service_names removals gpu_tokens index events event_bytes archived
     );
 }

@@ -82,6 +82,7 @@ pub enum Tag {
     Checkpoints = 37,
     Service = 38,
     Removal = 39,
+    KeptServiceName = 40,
 }
 
 // ------------------------------------------------------------------------------------------------------- log entries

@@ -152,4 +152,5 @@ tables! {
     Checkpoints checkpoints;
     Service services;
     Removal removals;
+    KeptServiceName kept_service_names;
 }

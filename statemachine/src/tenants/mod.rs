@@ -1,6 +1,8 @@
-//! The tenant tree: quotas, budgets, guarantees and fair-share usage.
+//! The tenant tree: members, quotas, budgets, guarantees and fair-share usage.
 
+mod access;
 pub mod borrowing;
 pub mod budget;
+pub(crate) mod members_at_level_6;
 pub mod quota;
 pub mod user_limits;

@@ -74,12 +74,6 @@ impl State {
             .filter_map(|(.., token)| self.leases.get(token))
             .map(|lease| &lease.value)
     }
-
-    /// The tenant of a job that names none.
-    pub fn default_tenant_of(&self, user: &str) -> Option<&Tenant> {
-        let mut live = self.tenants.iter().map(|(_, tenant)| tenant).filter(|tenant| !tenant.removed);
-        live.find(|tenant| tenant.policy.default_for.iter().any(|name| name == user))
-    }
 }
 
 /// The usage of users during one plan: their open leases when first asked for, plus the plan's grants.

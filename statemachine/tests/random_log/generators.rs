@@ -318,7 +318,7 @@ pub fn some_txn(name: u8, what: u8, session: u8) -> Txn {
         1 => vec![Compare { span: KeyRange::below(USER_PREFIX), is, to: Operand::Value(Bytes::from(vec![what])) }],
         _ => Vec::new(),
     };
-    Txn { compares, then, otherwise: vec![KeyOp::Get(KeyRange::one(&key(name)))] }
+    Txn { compares, then, otherwise: vec![KeyOp::Get(KeyRange::one(&key(name)))], ..Txn::default() }
 }
 
 /// Other needs of a job. Its new parent may be any job, or the id behind one.

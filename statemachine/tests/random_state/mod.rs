@@ -112,7 +112,7 @@ fn change(state: &mut State, random: &mut Random) {
             state.removed_machines.insert(MachineKey([random.below(9) as u8; 32]), machine);
             let lines = "x".repeat(state.meta.rev.0 as usize % 900);
             state.audit.insert(state.meta.rev.0 % 30, AuditPage { clock_ms: 1, records: 1, lines });
-            let own = UserKey { value: random.text(900).into(), session: SessionId(0) };
+            let own = UserKey { value: random.text(900).into(), session: SessionId(0), owner: None };
             state.user_keys.insert(random.text(3), versioned(state, own));
             let count = state.meta.rev.0;
             let name = |modulo: u64| "x".repeat((count % modulo) as usize);

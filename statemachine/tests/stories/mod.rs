@@ -1,5 +1,6 @@
 //! What jobs, nodes and tenants go through, as stories: each name is a sentence that must stay true.
 
+mod access_lists;
 mod accounting;
 mod arrays;
 mod audit;

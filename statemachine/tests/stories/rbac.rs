@@ -52,11 +52,13 @@ fn secure() -> World {
     world
 }
 
-/// The same with the tenant vision, and robots below it.
+/// The same with the tenant vision, and robots below it. Both admit ada.
 fn with_teams() -> World {
     let mut world = secure();
     for (name, parent) in [("vision", ""), ("robots", "vision")] {
-        let create = SetTenant { name: name.into(), create: true, parent: Some(parent.into()), ..Default::default() };
+        let parent = Some(parent.into());
+        let create =
+            SetTenant { name: name.into(), create: true, parent, members: names(&["ada"]), ..Default::default() };
         assert_eq!(World::code(&world.run(Command::SetTenant(Box::new(create)))), None);
     }
     world
@@ -117,68 +119,16 @@ fn a_tenants_owner_can_modify_jobs_in_it_and_its_subtenants() {
 }
 
 #[test]
-fn only_members_can_submit_to_a_restricted_tenant_and_its_subtenants() {
+fn the_members_at_a_submissions_own_entry_count() {
     let mut world = with_teams();
-    assert_eq!(World::code(&world.run_as("eve", None, submit("robots"))), None, "without members it takes all users");
     for wrong in [&[""][..], &["a b"], &["alice"; 1_025]] {
         assert_eq!(World::code(&world.run(closed("vision", wrong))), Some(Code::InvalidSpec), "{}", wrong.len());
     }
-    assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
-    assert_eq!(World::code(&world.run(closed("vision", &["alice", "bob"]))), None);
-    for tenant in ["vision", "robots"] {
-        for actor in ["alice", "bob", "olga", "oscar", "carol", "root"] {
-            assert_eq!(World::code(&world.run_as(actor, None, submit(tenant))), None, "{actor} {tenant}");
-        }
-        let Outcome::Rejected(no) = world.run_as("eve", None, submit(tenant)) else { panic!("eve is no member") };
-        let expected = "tenant \"vision\" takes jobs of alice, bob (owners: olga), not of eve; carol can add eve";
-        assert_eq!((no.code, no.detail.as_str()), (Code::TenantDenied, expected));
-    }
-    assert_eq!(World::code(&world.run_as("eve", None, submit("default"))), None);
-    // Each list on the way up counts.
-    assert_eq!(World::code(&world.run(closed("robots", &["bob", "eve"]))), None);
-    for (actor, refused) in [("alice", Some(Code::TenantDenied)), ("bob", None), ("eve", Some(Code::TenantDenied))] {
-        assert_eq!(World::code(&world.run_as(actor, None, submit("robots"))), refused, "{actor}");
-    }
-    // The members at the command's own entry count, but what was accepted stays so.
-    assert_eq!(World::code(&world.run_as("alice", Some(request(1)), submit("vision"))), None);
+    assert_eq!(World::code(&world.run_as("ada", Some(request(1)), submit("vision"))), None);
     assert_eq!(World::code(&world.run(closed("vision", &["eve"]))), None);
-    assert!(matches!(world.run_as("alice", Some(request(1)), submit("vision")), Outcome::Replayed(_)));
-    assert_eq!(World::code(&world.run_as("alice", None, submit("vision"))), Some(Code::TenantDenied));
-    assert_eq!(World::code(&world.run_as("eve", None, submit("robots"))), None);
-}
-
-#[test]
-fn only_direct_members_submit_to_a_tenant_that_lists_them() {
-    let mut world = with_teams();
-    let direct = |list: Option<Vec<String>>| {
-        let set = SetTenant { name: "vision".into(), direct_members: Some(list), ..Default::default() };
-        Command::SetTenant(Box::new(set))
-    };
-    let admitted = |world: &mut World, tenant: &str| {
-        let users = ["alice", "bob", "eve", "olga", "oscar"].into_iter();
-        users
-            .filter(|user| World::code(&world.run_as(user, None, submit(tenant))).is_none())
-            .collect::<Vec<_>>()
-            .join(" ")
-    };
-    assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
-    assert_eq!(World::code(&world.run(closed("vision", &["alice", "bob"]))), None);
-    for (list, expected) in [
-        (names(&[]), "olga oscar"),
-        // A direct member must also be a member.
-        (names(&["+bob", "+eve"]), "bob olga oscar"),
-        (names(&["-bob", "-eve"]), "olga oscar"),
-        (None, "alice bob olga oscar"),
-    ] {
-        assert_eq!(World::code(&world.run(direct(list.clone()))), None);
-        assert_eq!(admitted(&mut world, "vision"), expected, "{list:?}");
-        assert_eq!(admitted(&mut world, "robots"), "alice bob olga oscar", "{list:?}");
-    }
-
-    assert_eq!(World::code(&world.run(closed("vision", &[]))), None);
-    assert_eq!(World::code(&world.run(direct(names(&[])))), None);
-    let Outcome::Rejected(no) = world.run_as("alice", None, submit("vision")) else { panic!("alice is not listed") };
-    assert_eq!(no.detail, "alice is not a direct member of tenant \"vision\"; use one of its subtenants: robots");
+    assert!(matches!(world.run_as("ada", Some(request(1)), submit("vision")), Outcome::Replayed(_)));
+    assert_eq!(World::code(&world.run_as("ada", None, submit("vision"))), Some(Code::TenantDenied));
+    assert_eq!(World::code(&world.run_as("oscar", None, submit("vision"))), None);
     let mut with_users_token = Cmd { request: None, actor: "oscar".into(), body: submit("vision") };
     assert_eq!(world.state.restrict_to(Role::User, &mut with_users_token).unwrap_err().code, Code::TenantDenied);
 }
@@ -250,8 +200,6 @@ fn tenant_members_and_owners_can_be_added_and_removed_individually() {
         (&["+dora", "eve"][..], Some(Code::InvalidSpec)),
         (&["-bobb"][..], Some(Code::InvalidSpec)),
         (&["+"][..], Some(Code::InvalidSpec)),
-        // Then all users could submit.
-        (&["-bob", "-carl"][..], Some(Code::Conflict)),
     ] {
         assert_eq!(World::code(&world.run(closed("vision", change))), refused, "{change:?}");
     }
@@ -259,7 +207,8 @@ fn tenant_members_and_owners_can_be_added_and_removed_individually() {
     assert_eq!(World::code(&world.run(owned("vision", &["+olga"]))), None);
     assert_eq!(World::code(&world.run(owned("vision", &["-olga"]))), None);
     assert_eq!(listed(&world, |tenant| &tenant.policy.owners), "");
-    assert_eq!(World::code(&world.run(closed("vision", &[]))), None);
+    assert_eq!(World::code(&world.run(closed("vision", &["-bob", "-carl"]))), None);
+    assert_eq!(World::code(&world.run_as("bob", None, submit("vision"))), Some(Code::TenantDenied));
 }
 
 #[test]

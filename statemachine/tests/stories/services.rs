@@ -20,6 +20,7 @@ fn deployed() -> World {
 fn secure() -> World {
     let mut world = deployed();
     admin(&mut world, Command::SetPerson { name: "op".into(), role: Role::Operator });
+    admin(&mut world, tenant("default", false, "*"));
     admin(&mut world, tenant("lab", true, "ada"));
     admin(&mut world, tenant("eval", true, "bob"));
     let mut deploy = deployment(0, 2);
@@ -324,6 +325,7 @@ fn an_operator_may_remove_another_users_service_but_not_redeploy_it() {
     let audited = world.state.last_audit_number();
     assert_eq!(code(&mut world, "op", remove()), None);
     assert_eq!(world.state.last_audit_number(), audited + 1);
+    assert_eq!(code(&mut world, "op", remove()), None, "this frees the name");
     assert_eq!(code(&mut world, "bob", Command::DeployService(deployment(0, 1).into())), None);
     world.exit_instance(job, 1);
     assert_eq!((world.shown(job).as_str(), &world.llm().failure), ("CANCELLED", &None));

@@ -11,7 +11,7 @@ const NOT_EXPORTED: [(&str, &str); 7] = [
     ("reservations", "they expire"),
     ("access invitations", "they are credentials"),
     ("federation partners", "they are the cluster's identity, and the keys that it shares with others"),
-    ("services", "users deploy them"),
+    ("services kept_service_names", "users deploy them"),
     ("nodes", "agents register them"),
     (
         "jobs bodies tasks leases allocs classes queues claims runs sessions locks user_keys requests ended
@@ -118,7 +118,7 @@ fn a_site_file_removes_omitted_objects_only_when_pruning() {
 fn a_user_has_one_default_tenant() {
     let mut world = world_with_lab();
     let for_ann = |name: &str| SetTenant { default_for: Some(vec!["ann".into()]), ..tenant(name, "") };
-    let default_of_ann = |world: &World| world.state.default_tenant_of("ann").map(|tenant| tenant.name.clone());
+    let default_of_ann = |world: &World| world.state.default_tenant_of("ann").map(str::to_owned);
     for name in ["a", "b", "a"] {
         assert_eq!(World::code(&world.run(Command::SetTenant(for_ann(name).into()))), None);
         assert_eq!(default_of_ann(&world).as_deref(), Some(name));

@@ -40,7 +40,10 @@ fn site() -> World {
     world.register(new_node("n1", 1, 8));
     world.register(new_node("n2", 2, 8));
     operate(&mut world, Command::SetPerson { name: "root".into(), role: Role::Admin });
-    let tenant = |name: &str| SetTenant { name: name.into(), create: true, ..SetTenant::default() };
+    let everyone = || Some(vec!["*".to_owned()]);
+    let tenant =
+        |name: &str| SetTenant { name: name.into(), create: true, members: everyone(), ..SetTenant::default() };
+    operate(&mut world, Command::SetTenant(Box::new(SetTenant { create: false, ..tenant("default") })));
     let class = |name: &str, value, tenants: &[&str]| {
         let tenants = names(tenants).into_iter().collect();
         Command::SetPriority(SetPriority { name: name.into(), create: true, value, tenants, ..Default::default() })
@@ -56,7 +59,7 @@ fn site() -> World {
         SetTenant { default_limit_ms: Some(2 * HOUR), default_class: Some("low".into()), ..tenant("defaults") },
         SetTenant { max_pending: Some(1), ..tenant("full") },
         SetTenant { parent: Some("full".into()), ..tenant("below-full") },
-        SetTenant { direct_members: Some(Some(Vec::new())), ..tenant("parent") },
+        SetTenant { members: Some(Vec::new()), ..tenant("parent") },
         SetTenant { max_pending_per_user: Some(1), ..tenant("full-for-ada") },
     ] {
         operate(&mut world, Command::SetTenant(Box::new(set)));

@@ -1,10 +1,12 @@
 //! Keys that clients write themselves.
 
 use bytes::Bytes;
-use statemachine::command::txn::{Compare, KeyOp, Operand, Relation, Txn, TxnReply};
+use statemachine::auth::redaction::Reader;
+use statemachine::command::txn::{Compare, KeyAccess, KeyOp, Operand, Relation, Txn, TxnReply};
 use statemachine::command::*;
 use statemachine::keyspace::user_keys::USER_PREFIX;
 use statemachine::keyspace::{KeyRange, Keyspace, Kv};
+use statemachine::record::Role;
 use statemachine::settings::Settings;
 use statemachine::*;
 
@@ -68,6 +70,7 @@ fn a_transaction_runs_the_branch_that_its_comparisons_select() {
         to: Operand::CreateRevision(0),
     };
     let take = |by: &str| Txn {
+        access: KeyAccess::Shared,
         compares: vec![is_absent("lock")],
         then: vec![put("lock", by)],
         otherwise: vec![KeyOp::Get(KeyRange::one(&format!("{USER_PREFIX}lock")))],
@@ -168,4 +171,67 @@ fn watch_events_carry_a_job_keys_historical_revisions() {
         .collect();
     assert_eq!(actual, [Some((2, 2, 1)), Some((2, 3, 2)), Some((2, 4, 3))]);
     assert_eq!(keys.changes(world.state.events.front().expect("one"), &KeyRange::below(USER_PREFIX)), []);
+}
+
+/// A secure cluster with a key from before keys had owners, and two of ada's, of which one has a session.
+fn keys_of_ada() -> World {
+    let mut world = World::new();
+    run(&mut world, vec![put("old", "shared")]).unwrap();
+    world.run_as("root", None, Command::SetPerson { name: "root".into(), role: Role::Admin });
+    world.run(Command::OpenSession { owner: "ada".into(), ttl_ms: 60_000 });
+    let then = vec![put("best", "secret"), in_session("lock/1", "secret", 1)];
+    transact_as(&mut world, "ada", Txn { then, ..Txn::default() }).unwrap();
+    world
+}
+
+fn reader(name: &str) -> Option<Reader<'_>> {
+    Some(Reader { name, role: Role::Admin })
+}
+
+fn transact_as(world: &mut World, user: &str, txn: Txn) -> Result<TxnReply, Code> {
+    let access = world.state.key_access(reader(user));
+    match world.run_as(user, None, Command::Txn(Txn { access, ..txn })) {
+        Outcome::Done(Reply::Txn(reply)) => Ok(reply),
+        refused => Err(World::code(&refused).unwrap()),
+    }
+}
+
+#[test]
+fn no_way_of_reading_shows_another_users_value() {
+    let mut world = keys_of_ada();
+    let everything = KeyRange::below(USER_PREFIX);
+    let own = "best=secret lock/1=secret old=shared";
+    for (user, expected) in [("ada", own), ("root", own), ("bob", "lock/1= old=shared")] {
+        let read = Txn { then: vec![KeyOp::Get(everything.clone())], ..Txn::default() };
+        assert_eq!(format_kvs(&transact_as(&mut world, user, read).unwrap().found[0]), expected, "{user}");
+        let keys = Keyspace::new(&world.state).seen_by(reader(user));
+        assert_eq!(format_kvs(&keys.range(USER_PREFIX, usize::MAX, None).0), expected, "{user}");
+        let revision = world.state.meta.rev;
+        assert_eq!(format_kvs(&Vec::from_iter(keys.as_of(revision, &everything).unwrap())), expected, "{user}");
+        let events = || world.state.events_since(Revision(0)).unwrap();
+        let watched: Vec<_> = events().map(|event| (keys.project(event), keys.changes(event, &everything))).collect();
+        assert_eq!(format!("{watched:?}").contains("secret"), user != "bob", "{user}");
+        assert_eq!(format!("{watched:?}").contains("best"), user != "bob", "{user}");
+        assert_eq!(world.state.check_key_visible(reader(user), "/user/best").is_ok(), user != "bob", "{user}");
+        for key in ["/user/best", "/user/lock/1"] {
+            let guess = Compare { span: KeyRange::one(key), is: Relation::Equal, to: Operand::Value("secret".into()) };
+            let reply = transact_as(&mut world, user, Txn { compares: vec![guess], ..Txn::default() }).unwrap();
+            assert_eq!(reply.succeeded, user != "bob", "{user} {key}");
+        }
+    }
+}
+
+#[test]
+fn only_its_creator_and_admins_change_a_key() {
+    let mut world = keys_of_ada();
+    let mut change = |user: &str, op: KeyOp| {
+        transact_as(&mut world, user, Txn { then: vec![op], ..Txn::default() }).map(|reply| format_kvs(&reply.found[0]))
+    };
+    for op in [put("best", "0"), put("lock/1", "0"), KeyOp::Delete(KeyRange::one("/user/best"))] {
+        assert_eq!(change("bob", op.clone()), Err(Code::NotOwner), "{op:?}");
+    }
+    assert_eq!(change("bob", put("old", "changed")), Ok("old=shared".into()));
+    assert_eq!(change("cy", KeyOp::Delete(KeyRange::below(USER_PREFIX))), Ok("old=changed".into()));
+    assert_eq!(change("root", put("best", "repaired")), Ok("best=secret".into()));
+    assert_eq!(change("ada", KeyOp::Delete(KeyRange::one("/user/best"))), Ok("best=repaired".into()));
 }

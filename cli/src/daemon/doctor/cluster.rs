@@ -1,6 +1,5 @@
 //! Checks that this machine reaches the cluster's replicas and nodes, and that the cluster's policy is sound.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,8 +18,6 @@ use crate::daemon::setup::agent_servers;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONNECTIONS: usize = 256;
-/// These found and run a cluster, but are not its users.
-const SYSTEM_ACCOUNTS: [&str; 2] = ["root", "ares"];
 const REPLICA_FIX: &str =
     "start ares-replica there and open its port in the firewall, or name another one with --server";
 const SETUP_FIX: &str = "run sudo ares setup; if a cluster exists, start ares-replica or name a replica with --server";
@@ -29,7 +26,6 @@ const NODE_FIX: &str = "start ares-agent there; behind a firewall, set a port wi
 pub(super) struct Report {
     pub replicas: Finding,
     pub nodes: Finding,
-    pub max_priority: Finding,
     pub lease: Finding,
     pub level: Finding,
     pub node_addresses: Vec<String>,
@@ -43,7 +39,6 @@ pub(super) async fn probe(global: &Global, agent_dir: Option<&Path>) -> Report {
     try_probe(global.clone(), agent_dir).await.unwrap_or_else(|failure| Report {
         replicas: Finding::failed(failure.message, if knows_cluster { REPLICA_FIX } else { SETUP_FIX }),
         nodes: Finding::skipped("no replica responded"),
-        max_priority: Finding::skipped("no replica responded"),
         lease: Finding::skipped("no replica responded"),
         level: Finding::skipped("no replica responded"),
         node_addresses: Vec::new(),
@@ -76,8 +71,6 @@ async fn try_probe(mut global: Global, agent_dir: Option<&Path>) -> Result<Repor
         Ok(addresses) => (connect_all(addresses.clone(), NODE_FIX).await, addresses),
         Err(failure) => (Finding::skipped(format!("cannot list them: {}", failure.message)), Vec::new()),
     };
-    let max_priority =
-        max_priority(&global).await.unwrap_or_else(|_| Finding::skipped("needs a login to a secure cluster"));
     let lease = match default_lease_ms(&global).await {
         Ok(lease_ms) => default_lease(lease_ms, node_addresses.len()),
         Err(failure) => Finding::skipped(format!("cannot read the policy: {}", failure.message)),
@@ -86,32 +79,9 @@ async fn try_probe(mut global: Global, agent_dir: Option<&Path>) -> Result<Repor
         replicas: connect_all(replicas, REPLICA_FIX).await,
         nodes,
         node_addresses,
-        max_priority,
         lease,
         level,
         clock_skew_ms,
-    })
-}
-
-/// Fails in an open cluster, which has no users to list, and where anyone can remove the cap.
-async fn max_priority(global: &Global) -> Result<Finding, Failure> {
-    let client = client(global)?;
-    let people = client.list_people(v1::ListPeopleRequest::default()).await?.people;
-    if let Some(cap) = client.get_policy(v1::GetPolicyRequest::default()).await?.max_priority {
-        return Ok(Finding::ok(cap.to_string()));
-    }
-    // Users with the default role are known only from their jobs.
-    let jobs = client.list_jobs(v1::ListJobsRequest { ended: true, brief: true, ..Default::default() }).await?.jobs;
-    let with_role = people.into_iter().filter(|person| !["none", "viewer"].contains(&person.role.as_str()));
-    let mut users: BTreeSet<String> =
-        with_role.map(|person| person.name).chain(jobs.into_iter().map(|job| job.user)).collect();
-    users.retain(|name| !SYSTEM_ACCOUNTS.contains(&name.as_str()));
-    Ok(match users.len() {
-        0 | 1 => Finding::ok("not needed with one user"),
-        _ => Finding::warning(
-            "not set, so any user can jump the queue with --priority or --nice",
-            "run ares policy set --max-priority 0",
-        ),
     })
 }
 

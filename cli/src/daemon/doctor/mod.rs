@@ -162,7 +162,6 @@ pub fn run(args: Args, global: Global) -> Outcome {
         ("clock", system::clock(&host, cluster.clock_skew_ms)),
         ("replicas", cluster.replicas),
         ("nodes", cluster.nodes),
-        ("max-priority", cluster.max_priority),
         ("lease", cluster.lease),
         ("feature-level", cluster.level),
         ("host-name", host_name),

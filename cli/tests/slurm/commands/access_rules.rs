@@ -58,6 +58,6 @@ fn no_command_reaches_the_nodes_of_another_tenants_partition() {
     site.cluster.until_state(&allowed, "SUCCEEDED");
     assert_eq!(site.cluster.job(&native).state, "PENDING");
 
-    site.cluster.ares(&["partition", "set", "vision", "--constraint", "owner=vision"]).ok();
+    site.cluster.ares(&["partition", "set", "vision", "--tenants", "*"]).ok();
     site.cluster.until_state(&native, "SUCCEEDED");
 }

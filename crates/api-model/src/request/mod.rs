@@ -11,6 +11,7 @@ mod input;
 mod job;
 pub mod job_inputs;
 mod json;
+pub mod kept_fields;
 mod levels;
 pub mod mail;
 pub mod pins;

@@ -308,7 +308,6 @@ fn tenant_json_matches_the_golden_file() {
         owners: vec!["carol".into()],
         members: vec!["alice".into()],
         members_read: true,
-        direct_members: Some(v1::Names { names: vec!["alice".into()] }),
         default_for: vec!["alice".into()],
         limit_gpus_per_user: Some(8),
         limit_jobs_per_user: Some(4),

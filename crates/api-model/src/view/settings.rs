@@ -30,8 +30,6 @@ pub struct Tenant {
     pub default_priority_class: Option<String>,
     pub owners: Vec<String>,
     pub members: Vec<String>,
-    /// The only members who may submit to the tenant itself; null means all.
-    pub direct_members: Option<Vec<String>>,
     /// Whether its listed members may read each other's jobs, output and files.
     pub members_read: bool,
     /// Users whose jobs belong to it if they name no tenant.
@@ -76,7 +74,6 @@ impl Tenant {
             owners: tenant.owners.clone(),
             members: tenant.members.clone(),
             members_read: tenant.members_read,
-            direct_members: tenant.direct_members.as_ref().map(|list| list.names.clone()),
             default_for: tenant.default_for.clone(),
             limit_gpus_per_user: tenant.limit_gpus_per_user,
             limit_jobs_per_user: tenant.limit_jobs_per_user,

@@ -101,10 +101,11 @@ impl ServiceName {
             Err(Error::Refused { code: Code::NotFound, .. }) => None,
             Err(error) => return Err(error.into()),
         };
-        service.ok_or_else(|| {
-            Failure::new(NOT_FOUND, format!("there is no service {self}"))
-                .advise("ares service list shows all services")
-        })
+        service.ok_or_else(|| self.not_found())
+    }
+
+    pub fn not_found(&self) -> Failure {
+        Failure::new(NOT_FOUND, format!("there is no service {self}")).advise("ares service list shows all services")
     }
 
     /// The service after a short delay, or `None` once it has been removed. Waits out an outage of the cluster.

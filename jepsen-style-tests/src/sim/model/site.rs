@@ -24,6 +24,12 @@ pub fn commands(setup: &Setup) -> Vec<(u64, Command)> {
     }
     let rng = &mut Rng::new(setup.seed, 8);
     let mut all: Vec<_> = TEAMS[1..].iter().map(|name| (0, Command::SetTenant(new_tenant(rng, setup, name)))).collect();
+    // The lists count once a fault has given the cluster its first role.
+    let members = Some(USERS[1..].iter().map(|user| (*user).to_owned()).collect());
+    all.push((
+        0,
+        Command::SetTenant(Box::new(SetTenant { name: TEAMS[0].to_owned(), members, ..SetTenant::default() })),
+    ));
     all.push((0, Command::SetLicense { name: LICENSE.to_owned(), count: 4 }));
     all.push((0, Command::SetPolicy(Box::new(initial_policy(rng, setup)))));
     // Guarantees and limits name a GPU type, which a node must have reported.
@@ -83,6 +89,7 @@ fn new_tenant(rng: &mut Rng, setup: &Setup, name: &str) -> Box<SetTenant> {
     Box::new(SetTenant {
         name: name.to_owned(),
         create: true,
+        members: Some(USERS.map(str::to_owned).to_vec()),
         parent: (name == "speech").then(|| "lab".to_owned()),
         max_limit_ms: setup.has(Feature::MaxTimeLimits).then(|| rng.pick(&[0, 12_000, 40_000])),
         default_limit_ms: setup.has(Feature::MaxTimeLimits).then(|| rng.pick(&[0, 10_000])),

@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status};
 use vocabulary::Cause;
 
 use super::change_log::Author;
+use super::level_changes;
 use crate::api::causes;
 use crate::api::jobs::planned_starts;
 use crate::api::nodes::health;
@@ -78,6 +79,7 @@ impl v1::cluster_server::Cluster for Api {
     async fn level(&self, request: Request<v1::LevelRequest>) -> Result<Response<v1::LevelReply>, Status> {
         let (author, wanted) = (Author::from_request(&request), request.into_inner().level);
         let mut users_at_quota = Vec::new();
+        let changes = level_changes::describe(&self.replica.state());
         if wanted != 0 {
             let (wanted, before) = (u16::try_from(wanted).unwrap_or(u16::MAX), self.replica.level());
             let mut first = None;
@@ -102,6 +104,7 @@ impl v1::cluster_server::Cluster for Api {
         });
         Ok(Response::new(v1::LevelReply {
             users_at_quota,
+            changes,
             level: u32::from(self.replica.level()).max(wanted),
             replicas: replicas.collect(),
         }))

@@ -4,6 +4,7 @@ pub(super) mod change_log;
 pub(super) mod cluster;
 mod exceeding_jobs;
 mod idle_policy;
+mod level_changes;
 mod reservations;
 mod restore_hold;
 mod settings;

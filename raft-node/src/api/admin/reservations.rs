@@ -99,7 +99,7 @@ fn shown(state: &State, window: &Reservation) -> v1::Reservation {
     let (tenants, users) = match &window.whom {
         ReservationPurpose::Maintenance => (Vec::new(), Vec::new()),
         ReservationPurpose::Jobs { tenants, users } => (
-            tenants.iter().filter_map(|id| Some(state.tenants.get(id)?.name.clone())).collect(),
+            tenants.iter().filter_map(|id| state.listed_tenant_name(*id)).map(str::to_owned).collect(),
             users.iter().map(|id| state.user_name(*id).to_owned()).collect(),
         ),
     };

@@ -4,7 +4,9 @@ use proto::v1;
 use statemachine::command::{SetPolicy, SetPriority, SetTenant};
 use statemachine::record::{GpuSharing, Partition};
 use statemachine::settings::OrderBy;
+use statemachine::{LEVEL, State};
 use tonic::Status;
+use vocabulary::members::{EVERYONE, has};
 
 use super::idle_policy;
 use crate::api::requests::FieldErrors;
@@ -94,6 +96,17 @@ pub(super) fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Sta
     })
 }
 
+/// Below the latest level, `*` would be stored as a user's name, and admit nobody.
+pub(super) fn check_wildcard(state: &State, set: &SetTenant) -> Result<(), Status> {
+    let has_wildcard = set.members.iter().flatten().any(|name| name.trim_start_matches('+') == EVERYONE);
+    if has_wildcard && !state.is_at_latest_level() {
+        let detail =
+            format!("{EVERYONE} in members needs feature level {LEVEL}; until then, an empty list admits all users");
+        return Err(proto::error::refusal(proto::reason::LEVEL_TOO_OLD, detail));
+    }
+    Ok(())
+}
+
 pub(super) fn partition(request: &v1::Partition) -> Result<Partition, Status> {
     let mut fields = FieldErrors::default();
     let constraint = request.constraint.parse().map_err(|what: String| fields.refuse("constraint", what));
@@ -102,7 +115,7 @@ pub(super) fn partition(request: &v1::Partition) -> Result<Partition, Status> {
         default_limit_ms: request.default_limit_ms,
         max_limit_ms: request.max_limit_ms,
         is_default: request.is_default,
-        tenants: request.tenants.clone(),
+        tenants: if has(&request.tenants, EVERYONE) { Vec::new() } else { request.tenants.clone() },
     })
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use proto::{Failure, reason, v1};
+use statemachine::State;
 use statemachine::auth::rbac::DEFAULT_ROLE_KEY;
 use statemachine::command::{ApplySite, Command, SetPolicy, SetPriority, SetTenant, Site};
 use statemachine::record::{IdlePolicy, IdlePolicyChange, JobDefaults, Partition, Role};
@@ -23,8 +24,12 @@ pub(super) async fn apply(api: &Api, request: Request<v1::ApplySiteRequest>) -> 
     // An open cluster has no roles.
     let role = person.map(|person| person.role);
     let may_change_roles = role.is_some_and(|role| role >= Role::Admin);
-    let change = ApplySite { site: from_proto(site.unwrap_or_default())?, prune, may_change_roles };
+    let mut change = ApplySite { site: from_proto(site.unwrap_or_default())?, prune, may_change_roles };
     let state = api.read(v1::ReadMode::Linearizable as i32).await?;
+    for set in &mut change.site.tenants {
+        settings::check_wildcard(&state, set)?;
+        keep_direct_members(&state, set);
+    }
     let next = state.with_site(&author.actor(), &change).map_err(|rejection| errors::rejected(&rejection))?;
     if next.meta.job_defaults != state.meta.job_defaults {
         site_defaults::validate(api, &next).map_err(at(DEFAULTS, ""))?;
@@ -45,6 +50,14 @@ pub(super) async fn apply(api: &Api, request: Request<v1::ApplySiteRequest>) -> 
     }
     let exceeding = exceeding_jobs::after_change(state, next).await;
     Ok(v1::ApplySiteReply { before: Some(to_proto(before)), after: Some(to_proto(after)), exceeding })
+}
+
+/// Until the latest level replaces this list, a file cannot state it. Dropping it would admit more users.
+fn keep_direct_members(state: &State, set: &mut SetTenant) {
+    let present = state.index.tenant_by_name.get(&set.name).and_then(|id| state.tenants.get(id));
+    if set.direct_members.is_none() {
+        set.direct_members = present.and_then(|tenant| tenant.policy.direct_members.clone()).map(Some);
+    }
 }
 
 /// A file that gives an offboarded user a role was probably exported before they left.
@@ -183,7 +196,7 @@ fn priority_to_proto(class: SetPriority) -> v1::Priority {
     v1::Priority { name, value, tenants, preempts, preemptible }
 }
 
-fn partition_to_proto((name, partition): (String, Partition)) -> v1::Partition {
+pub(super) fn partition_to_proto((name, partition): (String, Partition)) -> v1::Partition {
     let Partition { constraint, default_limit_ms, max_limit_ms, is_default, tenants } = partition;
     let constraint = constraint.to_string();
     v1::Partition { name, constraint, default_limit_ms, max_limit_ms, is_default, nodes: Vec::new(), tenants }

@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use api_model::request::kept_fields::KeepsFields;
 use proto::v1;
 use statemachine::command::Command;
-use statemachine::record::{License, Partition};
+use statemachine::record::{License, Partition, Priority};
 use statemachine::tenants::budget::Balance;
 use statemachine::tenants::quota::{Share, Tenant};
 use statemachine::{GpuTypeId, RequestId, State, TenantId};
 use tonic::{Request, Response, Status};
 
 use super::change_log::Author;
-use super::settings::{partition, set_policy, set_priority, set_tenant};
+use super::settings::{check_wildcard, partition, set_policy, set_priority, set_tenant};
 use super::{exceeding_jobs, idle_policy, site};
 use crate::api::jobs::view;
 use crate::api::requests::request_id;
@@ -23,6 +24,7 @@ impl v1::tenants_server::Tenants for Api {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let set = set_tenant(request)?;
+        self.replica.with_state(|state| check_wildcard(state, &set))?;
         let exceeding = self.change_limits(&author, id, Command::SetTenant(Box::new(set))).await?;
         Ok(Response::new(v1::SetTenantReply { exceeding }))
     }
@@ -43,7 +45,8 @@ impl v1::tenants_server::Tenants for Api {
     ) -> Result<Response<v1::ListTenantsReply>, Status> {
         let state = self.read(request.get_ref().read).await?;
         let half_life_ms = state.meta.settings.usage_half_life_ms;
-        Ok(Response::new(v1::ListTenantsReply { tenants: tree(&state), half_life_ms }))
+        let closed_by_default = state.is_closed_by_default();
+        Ok(Response::new(v1::ListTenantsReply { tenants: tree(&state), half_life_ms, closed_by_default }))
     }
 
     async fn set_priority(
@@ -52,7 +55,12 @@ impl v1::tenants_server::Tenants for Api {
     ) -> Result<Response<v1::SetPriorityReply>, Status> {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        let set = set_priority(request.priority.unwrap_or_default(), request.create);
+        let mut class = request.priority.unwrap_or_default();
+        let _turn = self.settings_turn.lock().await;
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let present = state.priorities.get(&class.name).map(|present| show_priority(&state, &class.name, present));
+        keep_fields(&mut class, &request.keep, present)?;
+        let set = set_priority(class, request.create);
         self.commit_operator_change(&author, id, Command::SetPriority(set)).await?;
         Ok(Response::new(v1::SetPriorityReply {}))
     }
@@ -72,14 +80,8 @@ impl v1::tenants_server::Tenants for Api {
         request: Request<v1::ListPrioritiesRequest>,
     ) -> Result<Response<v1::ListPrioritiesReply>, Status> {
         let state = self.read(request.get_ref().read).await?;
-        let shown = |(name, class): (&String, &statemachine::record::Priority)| v1::Priority {
-            name: name.clone(),
-            value: class.value,
-            tenants: class.tenants.iter().filter_map(|id| Some(state.tenants.get(id)?.name.clone())).collect(),
-            preempts: class.preempts,
-            preemptible: class.preemptible,
-        };
-        let mut priorities: Vec<_> = state.priorities.iter().map(shown).collect();
+        let mut priorities: Vec<_> =
+            state.priorities.iter().map(|(name, class)| show_priority(&state, name, class)).collect();
         priorities.sort_by_key(|class| std::cmp::Reverse(class.value));
         Ok(Response::new(v1::ListPrioritiesReply { priorities }))
     }
@@ -155,8 +157,12 @@ impl v1::tenants_server::Tenants for Api {
     ) -> Result<Response<v1::SetPartitionReply>, Status> {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        let requested = request.partition.unwrap_or_default();
+        let mut requested = request.partition.unwrap_or_default();
         let name = requested.name.clone();
+        let _turn = self.settings_turn.lock().await;
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let present = state.meta.partitions.get(&name).map(|it| site::partition_to_proto((name.clone(), it.clone())));
+        keep_fields(&mut requested, &request.keep, present)?;
         let partition = if request.remove { None } else { Some(partition(&requested)?) };
         let exceeding = self.change_limits(&author, id, Command::SetPartition { name, partition }).await?;
         Ok(Response::new(v1::SetPartitionReply { exceeding }))
@@ -173,13 +179,8 @@ impl v1::tenants_server::Tenants for Api {
             nodes.filter(|node| with_nodes && of.constraint.holds(node)).map(|node| node.name.clone()).collect()
         };
         let shown = |(name, partition): (&String, &Partition)| v1::Partition {
-            name: name.clone(),
-            constraint: partition.constraint.to_string(),
-            default_limit_ms: partition.default_limit_ms,
-            max_limit_ms: partition.max_limit_ms,
-            is_default: partition.is_default,
             nodes: nodes(partition),
-            tenants: partition.tenants.clone(),
+            ..site::partition_to_proto((name.clone(), partition.clone()))
         };
         let partitions = state.meta.partitions.iter().map(shown).collect();
         Ok(Response::new(v1::ListPartitionsReply { partitions }))
@@ -205,6 +206,23 @@ impl Api {
         let before = self.state_now();
         self.commit_operator_change(author, id, change).await?;
         Ok(exceeding_jobs::after_change(before, self.state_now()).await)
+    }
+}
+
+/// The caller holds `settings_turn` until it has committed the result, so that no other change is lost.
+fn keep_fields<T: KeepsFields + Default>(object: &mut T, fields: &[String], present: Option<T>) -> Result<(), Status> {
+    object.keep_fields(fields, &present.unwrap_or_default()).map_err(|unknown| {
+        proto::error::invalid_fields(&[("keep".to_owned(), format!("{unknown:.64} is not a field that can be kept"))])
+    })
+}
+
+fn show_priority(state: &State, name: &str, class: &Priority) -> v1::Priority {
+    v1::Priority {
+        name: name.to_owned(),
+        value: class.value,
+        tenants: class.tenants.iter().filter_map(|id| state.listed_tenant_name(*id)).map(str::to_owned).collect(),
+        preempts: class.preempts,
+        preemptible: class.preemptible,
     }
 }
 
@@ -266,7 +284,6 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Optio
         owners: policy.owners.clone(),
         members: policy.members.clone(),
         members_read: policy.first_shared_job.is_some(),
-        direct_members: policy.direct_members.clone().map(|names| v1::Names { names }),
         default_for: policy.default_for.clone(),
         limit_gpus_per_user: policy.limit_gpus_per_user,
         limit_jobs_per_user: policy.limit_jobs_per_user,

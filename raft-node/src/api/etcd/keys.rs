@@ -19,6 +19,7 @@ use statemachine::{Reply, Revision};
 use tonic::{Request, Response, Status};
 
 use super::{shown, signed, span, worded};
+use crate::api::keyspace::check_visible;
 use crate::api::{Api, requests};
 use crate::auth::authenticate::Person;
 
@@ -40,6 +41,9 @@ impl kv_server::Kv for Api {
         let rev = u64::try_from(request.revision).ok().filter(|rev| *rev > 0).map_or(newest, Revision);
         if rev > newest {
             return Err(worded(error::refusal(reason::FUTURE_REVISION, "it does not exist yet")));
+        }
+        if span.end.is_empty() {
+            check_visible(&state, person.as_ref(), span.first())?;
         }
         let found = self.read_keys(&state, person.as_ref(), move |keyspace| match keyspace.as_of(rev, &span) {
             Ok(kvs) => range_response(kvs, &request),
@@ -74,6 +78,7 @@ impl kv_server::Kv for Api {
             compares: request.compare.iter().map(compare).collect::<Result<_, _>>()?,
             then: request.success.iter().map(operation).collect::<Result<_, _>>()?,
             otherwise: request.failure.iter().map(operation).collect::<Result<_, _>>()?,
+            ..Txn::default()
         };
         let done = self.transact(person.as_ref(), txn).await?;
         let header = self.header(done.rev);
@@ -87,7 +92,8 @@ impl kv_server::Kv for Api {
 impl Api {
     async fn transact(&self, person: Option<&Person>, txn: Txn) -> Result<TxnReply, Status> {
         let actor = requests::user(person, "")?;
-        match self.commit(None, actor, Command::Txn(txn)).await.map_err(worded)?.reply {
+        let access = self.replica.with_state(|state| state.key_access(person.map(Person::reader)));
+        match self.commit(None, actor, Command::Txn(Txn { access, ..txn })).await.map_err(worded)?.reply {
             Reply::Txn(reply) => Ok(reply),
             other => Err(Status::internal(format!("the state machine answered {other:?}"))),
         }

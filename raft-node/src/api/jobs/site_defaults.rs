@@ -14,7 +14,7 @@ impl Api {
     /// The command for a new job. Resubmitted jobs and partners' jobs keep the defaults that they first got.
     pub(in crate::api) fn new_job(&self, user: &str, mut job: v1::JobSpec) -> Result<SubmitJob, Status> {
         if job.tenant.is_empty() {
-            let own = self.replica.with_state(|state| state.default_tenant_of(user).map(|tenant| tenant.name.clone()));
+            let own = self.replica.with_state(|state| state.default_tenant_of(user).map(str::to_owned));
             job.tenant = own.unwrap_or_default();
         }
         let names_persist = own_directory::names_persist(&job);

@@ -35,6 +35,9 @@ pub(crate) fn set(state: &mut State, ctx: &Ctx<'_>, name: &str, role: Role) -> R
     if state.people.len() >= MAX_PEOPLE && !state.people.contains(&name.to_owned()) {
         return Err(Rejection::new(Code::Limit, format!("{MAX_PEOPLE} users have roles, which is the limit")));
     }
+    if state.people.is_empty() && state.meta.level >= 7 {
+        state.start_secure();
+    }
     state.people.insert(name.to_owned(), Person { role });
     DONE
 }

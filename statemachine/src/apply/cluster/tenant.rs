@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use vocabulary::Cause;
+use vocabulary::members::{self, EVERYONE};
 
 use crate::accounting::{MAX_BUDGET_GPU_HOURS, WHOLE_PPM};
 use crate::apply::auth::roles_and_tokens;
@@ -17,6 +18,7 @@ use crate::id::*;
 use crate::record::*;
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::{HOUR_MS, State};
+use crate::tenants::members_at_level_6;
 use crate::tenants::quota::{MAX_TENANT_DEPTH, Policy, Tenant};
 
 const WEIGHT_RANGE: std::ops::RangeInclusive<u32> = 1..=1_000_000;
@@ -60,13 +62,16 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     let owners = listed(state, "owners", &present.owners, set.owners.as_deref(), MAX_OWNERS)?;
     let members = listed(state, "members", &present.members, set.members.as_deref(), MAX_MEMBERS)?;
     let is_emptied = |names: &Vec<String>| !names.is_empty() && members.as_ref().is_some_and(Vec::is_empty);
-    if set.members.as_ref().is_some_and(is_emptied) {
+    if state.meta.level < 7 && set.members.as_ref().is_some_and(is_emptied) {
         let detail = "no member would be left, so all users could submit: pass an empty list if you mean that";
         return Err(conflict(detail.into()));
     }
     let default_for = listed(state, "default_for", &present.default_for, set.default_for.as_deref(), MAX_MEMBERS)?;
     let direct_members = match &set.direct_members {
         None => present.direct_members.clone(),
+        Some(_) if state.meta.level >= 7 => {
+            return Err(invalid("direct_members is gone: members now admits users to this tenant alone".into()));
+        }
         Some(names) => {
             if names.iter().flatten().any(|name| name.trim_start_matches('+') == "*") {
                 return Err(invalid("direct_members: * allows all members, and can't be listed with names".into()));
@@ -188,12 +193,17 @@ pub(crate) fn find(state: &State, name: &str) -> Result<TenantId, Rejection> {
     state.index.tenant_by_name.get(name).copied().ok_or_else(|| unknown(state, name))
 }
 
+/// An entry in the list of a priority class or a reservation.
+pub(crate) fn find_listed(state: &State, name: &str) -> Result<TenantId, Rejection> {
+    if name == EVERYONE && state.meta.level >= 7 { Ok(TenantId::ALL) } else { find(state, name) }
+}
+
 /// The tenants that may use a priority class or a partition.
 pub(crate) fn find_all(state: &State, names: &[String]) -> Result<Vec<TenantId>, Rejection> {
     if names.len() > MAX_ALLOWED_TENANTS {
         return Err(invalid(format!("tenants names {}, the limit is {MAX_ALLOWED_TENANTS}", names.len())));
     }
-    names.iter().map(|name| find(state, name)).collect()
+    names.iter().map(|name| find_listed(state, name)).collect()
 }
 
 /// In a secure cluster, refuses a user who may not put a job into the tenant.
@@ -205,36 +215,18 @@ pub(crate) fn check_member(state: &State, user: &str, tenant: TenantId) -> Resul
 }
 
 pub(crate) fn check_member_as_user(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
-    check_member_lists(state, user, tenant)?;
-    let Some(Tenant { name, policy, .. }) = state.tenants.get(&tenant) else { return Ok(()) };
-    let admits = |policy: &Policy| policy.direct_members.as_ref().is_none_or(|names| names.iter().any(|it| it == user));
-    if admits(policy) || state.owners_of(tenant).any(|owner| owner == user) {
+    if state.meta.level < 7 {
+        return members_at_level_6::check(state, user, tenant);
+    }
+    if state.is_member(user, tenant) {
         return Ok(());
     }
-    let below = state.subtree(tenant).into_iter().filter(|id| *id != tenant);
-    let open = below.filter(|id| check_member_lists(state, user, *id).is_ok()).filter_map(|id| state.tenants.get(&id));
-    let way = match abbreviate_names(open.filter(|it| admits(&it.policy)).map(|it| it.name.as_str())) {
-        names if names.is_empty() => format!("{} can add {user} with --direct-members +{user}", state.an_admin()),
-        names => format!("use one of its subtenants: {names}"),
+    let way = match abbreviate_names(members::tenants_of(user, state.member_lists())) {
+        own if own.is_empty() => format!("{} can add {user} to a tenant", state.an_admin()),
+        own => format!("name a tenant of {user}: {own}"),
     };
-    Err(Rejection::new(Code::TenantDenied, format!("{user} is not a direct member of tenant {name:?}; {way}")))
-}
-
-/// Refuses a user whom the members of the tenant, or of one above it, do not include.
-pub(crate) fn check_member_lists(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
-    let takes = |policy: &Policy| policy.members.is_empty() || policy.members.iter().any(|member| member == user);
-    let refuses = state.tenant_chain(tenant).find(|(_, above)| !takes(&above.policy));
-    let Some((id, closed)) = refuses.filter(|_| state.owners_of(tenant).all(|owner| owner != user)) else {
-        return Ok(());
-    };
-    let members = abbreviate_names(closed.policy.members.iter().map(String::as_str));
-    let owners = match abbreviate_names(state.owners_of(id)) {
-        owners if owners.is_empty() => owners,
-        owners => format!(" (owners: {owners})"),
-    };
-    let (name, admin) = (&closed.name, state.an_admin());
-    let detail = format!("tenant {name:?} takes jobs of {members}{owners}, not of {user}; {admin} can add {user}");
-    Err(Rejection::new(Code::TenantDenied, detail))
+    let name = state.name_of_tenant(tenant);
+    Err(Rejection::new(Code::TenantDenied, format!("{user} is not a member of tenant {name:?}; {way}")))
 }
 
 /// The priority class of jobs that name none: the nearest tenant's default, or the cluster's. Empty if there is none,
@@ -248,8 +240,7 @@ pub(crate) fn default_class(state: &State, tenant: TenantId) -> &str {
 /// `above` is the tenant itself, or the parent of a new one.
 fn check_default(state: &State, class: &str, tenant: &str, above: Option<TenantId>) -> Result<(), Rejection> {
     let found = state.priorities.get(&class.to_owned()).ok_or_else(|| unknown_priority(class))?;
-    let chain = above.into_iter().flat_map(|id| state.tenant_chain(id));
-    if found.tenants.is_empty() || chain.map(|(id, _)| id).any(|id| found.tenants.contains(&id)) {
+    if state.class_admits(found, above) {
         return Ok(());
     }
     Err(Rejection::new(Code::PriorityDenied, format!("priority {class:?} is not for tenant {tenant:?}")))
@@ -258,8 +249,7 @@ fn check_default(state: &State, class: &str, tenant: &str, above: Option<TenantI
 /// The value of a priority class; refuses a class that neither the tenant nor one above it may use.
 pub(crate) fn priority_of(state: &State, class: &str, tenant: TenantId) -> Result<i32, Rejection> {
     let found = state.priorities.get(&class.to_owned()).ok_or_else(|| unknown_priority(class))?;
-    let allowed = |id: TenantId| found.tenants.contains(&id);
-    if !found.tenants.is_empty() && !state.tenant_chain(tenant).any(|(id, _)| allowed(id)) {
+    if !state.class_admits(found, Some(tenant)) {
         let name = state.tenants.get(&tenant).map_or("", |tenant| tenant.name.as_str());
         let detail = format!("priority {class:?} is not for tenant {name:?}");
         return Err(Rejection::new(Code::PriorityDenied, detail));
@@ -319,7 +309,13 @@ fn listed(
     }
     list.iter().try_for_each(|name| roles_and_tokens::check_name(field, name, false))?;
     for added in list.iter().filter(|name| !present.contains(name)) {
-        roles_and_tokens::check_not_group(state, field, added)?;
+        if state.meta.level >= 7 && members::is_wildcard(added) {
+            if field != "members" {
+                return Err(invalid(format!("{field} takes names of users, not {added}")));
+            }
+        } else {
+            roles_and_tokens::check_not_group(state, field, added)?;
+        }
     }
     Ok(Some(list))
 }

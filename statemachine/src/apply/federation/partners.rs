@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use vocabulary::Cause;
 
 use super::{host, lend};
+use vocabulary::members::GUEST_TENANT;
+
 use crate::apply::cluster::tenant;
 use crate::apply::interning::is_slug;
 use crate::command::context::{Ctx, DONE};
@@ -123,9 +125,15 @@ fn set_hosting(state: &mut State, name: &String, hosting: Option<&Hosting>) -> R
             return refuse(Code::InvalidSpec, format!("account is {:?}, {what}", clip(account)));
         }
         match state.index.tenant_by_name.get(tenant) {
+            // An admin who accepts guests has admitted their account there, but not to a team's tenant.
+            Some(id) if state.is_closed_by_default() && tenant == GUEST_TENANT && !state.is_member(account, *id) => {
+                let members = Some(vec![format!("+{account}")]);
+                tenant::set(state, &SetTenant { name: tenant.clone(), members, ..SetTenant::default() })?;
+            }
             Some(id) => tenant::check_member(state, account, *id)?,
             None => {
-                tenant::set(state, &SetTenant { name: tenant.clone(), create: true, ..SetTenant::default() })?;
+                let members = if state.is_closed_by_default() { Some(vec![account.clone()]) } else { None };
+                tenant::set(state, &SetTenant { name: tenant.clone(), create: true, members, ..SetTenant::default() })?;
             }
         }
     }

@@ -293,6 +293,9 @@ pub(super) fn set_priority(
     let class = if named { own } else { tenant::default_class(state, tenant) };
     if !class.is_empty() {
         let value = tenant::priority_of(state, class, tenant)?;
+        if !named {
+            state.check_above_default_class(is_operator, spec.priority, value)?;
+        }
         // The job's own number orders the queue; `State::preemption_priority` caps it at the class's value.
         spec.priority = if spec.priority == 0 { value } else { spec.priority };
         spec.terms.get_or_insert_default().class = class.to_owned();

@@ -1,18 +1,18 @@
 //! Txn: reads and writes clients' own keys. Each key changes at most once, since all changes share a revision.
 //!
 //! Refuses INVALID_SPEC (a read-only key, or one that changes twice), NOT_FOUND (a put keeps a field of a missing key),
-//! SESSION_UNKNOWN, LIMIT. Emits the keys.
+//! NOT_OWNER (it names another user's key), SESSION_UNKNOWN, LIMIT. Emits the keys.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use crate::command::context::{Ctx, unknown_session};
-use crate::command::txn::{KeyOp, Txn, TxnReply};
+use crate::command::txn::{KeyAccess, KeyOp, Txn, TxnReply};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::SessionId;
-use crate::keyspace::user_keys::{MAX_KEYS, MAX_TOTAL_BYTES, USER_PREFIX, size};
-use crate::keyspace::{KeyRange, Kv};
+use crate::keyspace::Kv;
+use crate::keyspace::user_keys::{KeyRights, MAX_KEYS, MAX_TOTAL_BYTES, USER_PREFIX, size};
 use crate::record::UserKey;
 use crate::state::State;
 
@@ -35,28 +35,38 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, txn: &Txn) -> Result<R
             format!("a list of the transaction has {most} parts, the limit is {MAX_OPS}"),
         ));
     }
-    let succeeded = txn.compares.iter().all(|compare| compare.holds(state));
+    let rights = match txn.access {
+        // A secure cluster's backup may have been restored as an open one.
+        KeyAccess::Shared if state.people.is_empty() => KeyRights::All,
+        KeyAccess::Shared => KeyRights::Nobody,
+        KeyAccess::Own => KeyRights::User(ctx.actor),
+        KeyAccess::All => KeyRights::All,
+    };
+    let succeeded = txn.compares.iter().all(|compare| compare.holds(state, rights));
     let ops = if succeeded { &txn.then } else { &txn.otherwise };
-    check(state, ops)?;
-    let found = ops.iter().map(|op| run(state, ctx, op)).collect();
+    check(state, ops, rights)?;
+    let creator = if txn.access == KeyAccess::Shared { None } else { Some(ctx.actor) };
+    let found = ops.iter().map(|op| run(state, ctx, op, rights, creator)).collect();
     let rev = if ctx.changes.is_empty() { state.meta.rev } else { ctx.rev };
     Ok(Reply::Txn(TxnReply { succeeded, rev, found }))
 }
 
-fn check(state: &State, ops: &[KeyOp]) -> Result<(), Rejection> {
+fn check(state: &State, ops: &[KeyOp], rights: KeyRights<'_>) -> Result<(), Rejection> {
     let is_deleted = |key: &str| ops.iter().any(|op| matches!(op, KeyOp::Delete(span) if span.has(key)));
     let (mut written, mut reads, mut read_bytes) = (BTreeSet::new(), 0, 0u64);
     let (mut keys, mut bytes) = (state.user_keys.len(), state.index.user_bytes);
     for op in ops {
         match op {
             KeyOp::Get(span) => {
-                for (key, record) in state.user_keys_in(span).take(MAX_READ_KEYS + 1) {
+                for kv in state.visible_keys_in(span, rights).take(MAX_READ_KEYS + 1) {
                     reads += 1;
-                    read_bytes = read_bytes.saturating_add(size(key, &record.value.value));
+                    read_bytes = read_bytes.saturating_add(size(&kv.key, &kv.value));
                 }
             }
+            KeyOp::Delete(span) if span.end.is_empty() => rights.check(state, span.first())?,
             KeyOp::Delete(_) => {}
             KeyOp::Put { key, value, session } => {
+                rights.check(state, key)?;
                 if is_deleted(key) || !written.insert(key) {
                     let detail = format!("key {:?} would change twice at once", crate::text::clip(key));
                     return Err(Rejection::new(Code::InvalidSpec, detail));
@@ -102,22 +112,24 @@ fn check_put(state: &State, key: &str, value: Option<&Bytes>, session: Option<Se
     }
 }
 
-/// Returns what the operation found.
-fn run(state: &mut State, ctx: &mut Ctx<'_>, op: &KeyOp) -> Vec<Kv> {
-    let span = match op {
-        KeyOp::Get(span) | KeyOp::Delete(span) => span,
-        KeyOp::Put { key, .. } => &KeyRange::one(key),
-    };
-    let found: Vec<Kv> = state.user_keys_in(span).map(|(key, record)| Kv::from_user_key(key.clone(), record)).collect();
+/// Returns what the operation found. A deletion passes over other users' keys.
+fn run(state: &mut State, ctx: &mut Ctx<'_>, op: &KeyOp, rights: KeyRights<'_>, creator: Option<&str>) -> Vec<Kv> {
     match op {
-        KeyOp::Get(_) => {}
-        KeyOp::Delete(_) => found.iter().for_each(|kv| state.set_user_key(ctx, &kv.key, None)),
+        KeyOp::Get(span) => state.visible_keys_in(span, rights).collect(),
+        KeyOp::Delete(span) => {
+            let covered = state.user_keys_in(span).filter(|(_, record)| rights.covers(&record.value));
+            let found: Vec<Kv> = covered.map(|(key, record)| Kv::from_user_key(key.clone(), record)).collect();
+            found.iter().for_each(|kv| state.set_user_key(ctx, &kv.key, None));
+            found
+        }
         KeyOp::Put { key, value, session } => {
-            let before = found.first();
-            let value = value.clone().or_else(|| before.map(|kv| kv.value.clone())).unwrap_or_default();
-            let session = session.or(before.map(|kv| kv.session)).unwrap_or_default();
-            state.set_user_key(ctx, key, Some(UserKey { value, session }));
+            let before = state.user_keys.get(key).cloned();
+            let new = UserKey { value: Bytes::new(), session: SessionId(0), owner: creator.map(str::to_owned) };
+            let mut record = before.as_ref().map_or(new, |before| before.value.clone());
+            record.value = value.clone().unwrap_or(record.value);
+            record.session = session.unwrap_or(record.session);
+            state.set_user_key(ctx, key, Some(record));
+            Vec::from_iter(before.map(|before| Kv::from_user_key(key.clone(), &before)))
         }
     }
-    found
 }

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use vocabulary::Cause;
+use vocabulary::members::{EVERYONE, has};
 
 use crate::apply::cluster::tenant;
 use crate::apply::interning;
@@ -38,7 +39,7 @@ pub(crate) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReserv
         return Err(Rejection::new(Code::Limit, format!("there are {MAX_RESERVATIONS} reservations, the limit")));
     }
     let tenants: Vec<TenantId> =
-        create.tenants.iter().map(|name| tenant::find(state, name)).collect::<Result<_, _>>()?;
+        create.tenants.iter().map(|name| tenant::find_listed(state, name)).collect::<Result<_, _>>()?;
     let start_wall_ms = if create.start_wall_ms == 0 { state.meta.wall_ms } else { create.start_wall_ms };
     let mut window = Reservation {
         name: create.name.clone(),
@@ -52,6 +53,7 @@ pub(crate) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReserv
     };
     window.nodes = choose(state, &create.nodes, &window)?;
     check_apart(state, &window)?;
+    check_earlier_jobs(state, create, &tenants)?;
 
     if !create.maintenance {
         let users = create.users.iter().map(|name| state.intern_user(name)).collect();
@@ -61,6 +63,30 @@ pub(crate) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReserv
     state.meta.next_reservation = id.0.saturating_add(1);
     store(state, ctx, id, window);
     DONE
+}
+
+/// Jobs that name an earlier reservation of this name would run in the new one, whoever it is for.
+fn check_earlier_jobs(state: &State, create: &CreateReservation, tenants: &[TenantId]) -> Result<(), Rejection> {
+    if !state.is_closed_by_default() {
+        return Ok(());
+    }
+    for (id, job) in state.jobs.iter() {
+        let job = &job.value;
+        if job.ended.is_some() || job.spec.reservation() != create.name {
+            continue;
+        }
+        let user = state.user_name(job.user);
+        let is_listed = has(&create.users, user) || has(&create.users, EVERYONE);
+        if !is_listed && !state.reservation_admits(tenants, &[], user, job.tenant) {
+            let detail = format!(
+                "job {id} of {user} names an earlier reservation {:?}, and would run in this one: choose another name, \
+                 or run ares update {id} --reservation ''",
+                create.name
+            );
+            return Err(Rejection::new(Code::Conflict, detail));
+        }
+    }
+    Ok(())
 }
 
 /// Replaces the reservation in one step, so that no other job can take a node that stays in it. Jobs that it has
@@ -112,7 +138,7 @@ pub(crate) fn set(state: &mut State, ctx: &mut Ctx<'_>, set: &SetReservation) ->
         return conflict("has jobs, so it cannot become a maintenance");
     }
     let new_tenants: Vec<TenantId> =
-        whole.tenants.iter().map(|name| tenant::find(state, name)).collect::<Result<_, _>>()?;
+        whole.tenants.iter().map(|name| tenant::find_listed(state, name)).collect::<Result<_, _>>()?;
     let mut window = Reservation {
         start_wall_ms,
         end_wall_ms: start_wall_ms.saturating_add_unsigned(whole.duration_ms),
@@ -196,11 +222,8 @@ pub(crate) fn check_submission(state: &State, user: &str, tenant: TenantId, spec
     let denied = |who: String| Err(Rejection::new(Code::ReservationDenied, format!("reservation {name:?} is {who}")));
     match &window.whom {
         ReservationPurpose::Maintenance => return denied("a maintenance: no job may use it".into()),
-        ReservationPurpose::Jobs { tenants, users } if tenants.is_empty() && users.is_empty() => {}
         ReservationPurpose::Jobs { tenants, users } => {
-            let of_tenant = state.tenant_chain(tenant).any(|(id, _)| tenants.contains(&id));
-            let of_user = users.iter().any(|id| state.names.get(&NameKey::User(*id)).is_some_and(|name| name == user));
-            if !of_tenant && !of_user {
+            if !state.reservation_admits(tenants, users, user, tenant) {
                 let tenant = state.tenants.get(&tenant).map_or("", |tenant| tenant.name.as_str());
                 return denied(format!("neither for tenant {tenant:?} nor for user {:?}", clip(user)));
             }

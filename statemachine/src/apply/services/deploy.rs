@@ -1,11 +1,11 @@
 //! DeployService creates a service or starts its next generation, and RollbackService does so with the previous working
 //! one. Only the owner may, since the template runs in their name. RemoveService cancels the instances, and deletes the
-//! record with its tokens.
+//! record with its tokens. For a service that is already removed, it frees the name.
 //!
 //! Refuses NOT_FOUND, NOT_OWNER, INVALID_SPEC, LIMIT, CONFLICT (nothing to roll back to, or an input is not ready), and whatever a submission of the
 //! template would be refused for.
 
-use super::{managed, owned, scale};
+use super::{kept_names, managed, owned, scale};
 use crate::apply::cluster::tenant;
 use crate::apply::jobs::dependencies;
 use crate::apply::uploads;
@@ -28,6 +28,7 @@ pub(crate) fn apply(state: &mut State, ctx: &Ctx<'_>, deploy: DeployService) -> 
     let existing = if state.services.contains(&name) {
         Some(owned(state, &name, ctx.actor)?)
     } else {
+        kept_names::check_available(state, &name, ctx.actor)?;
         check_room(state, ctx.actor)?;
         None
     };
@@ -60,6 +61,7 @@ pub(crate) fn apply(state: &mut State, ctx: &Ctx<'_>, deploy: DeployService) -> 
             starts_now,
         },
     };
+    state.kept_service_names.remove(&name);
     store(state, name, service);
     DONE
 }
@@ -135,7 +137,11 @@ fn store(state: &mut State, name: String, service: Service) {
 }
 
 pub(crate) fn remove(state: &mut State, ctx: &mut Ctx<'_>, name: &str) -> Result<Reply, Rejection> {
+    if kept_names::try_to_free(state, name, ctx.actor) {
+        return DONE;
+    }
     let service = managed(state, name, ctx.actor, Role::Admin)?.clone();
+    kept_names::keep(state, name, &service.owner);
     state.services.remove(&name.to_owned());
     uploads::count_service_pin(state, &service, -1);
     state.index.remove_service_inputs(name, &service);

@@ -1,6 +1,7 @@
 //! Commands for services. A service has no key in the keyspace, so only its instances emit events.
 
 pub(super) mod deploy;
+mod kept_names;
 pub(super) mod scale;
 pub(super) mod tokens;
 

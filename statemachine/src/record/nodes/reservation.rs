@@ -31,7 +31,7 @@ pub struct Reservation {
 pub enum ReservationPurpose {
     /// No job may use the nodes.
     Maintenance,
-    /// Jobs that name the reservation and belong to one of these tenants (or to a tenant below) or users. Both empty =
-    /// all jobs that name it.
+    /// Jobs that name the reservation and belong to one of these tenants (or to a tenant below) or users. See
+    /// `State::reservation_admits`.
     Jobs { tenants: Vec<TenantId>, users: Vec<UserId> },
 }

@@ -1,9 +1,10 @@
-//! Samples of default tenants, limits per user and restricted partitions.
+//! Samples of default tenants, limits per user, restricted partitions and the owners of keys.
 
 use super::Golden;
 use crate::command::SetTenant;
+use crate::command::txn::{KeyAccess, Txn};
 use crate::nodes::selector::{PartitionAccess, Selector};
-use crate::record::{Partition, Policy};
+use crate::record::{Partition, Policy, UserKey};
 
 pub(super) fn partition_access() -> PartitionAccess {
     let denied = [("owned".to_owned(), "owner=vision".parse().unwrap())].into();
@@ -30,4 +31,6 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("set_tenant.members_read", &SetTenant { members_read: Some(true), ..SetTenant::default() });
     golden.record("partition.tenants", &Partition { tenants: vec!["vision".into()], ..Partition::default() });
     golden.record("selector.partitions", &Selector { partitions: partition_access(), ..Selector::default() });
+    golden.record("user_key.owner", &UserKey { owner: Some("ann".into()), ..super::samples::user_key() });
+    golden.record("txn.access", &[KeyAccess::Own, KeyAccess::All].map(|access| Txn { access, ..Txn::default() }));
 }

@@ -401,6 +401,7 @@ fn site() -> Site {
 fn txn() -> Txn {
     let compare = |is, to| Compare { span: KeyRange::one("/user/a"), is, to };
     Txn {
+        access: Default::default(),
         compares: vec![
             compare(Relation::Equal, Operand::Version(1)),
             compare(Relation::Greater, Operand::CreateRevision(-300)),

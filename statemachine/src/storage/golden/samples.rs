@@ -115,7 +115,7 @@ pub(super) fn job() -> Job {
 }
 
 pub(super) fn user_key() -> UserKey {
-    UserKey { value: vec![0, 0xff, b'v'].into(), session: SessionId(300) }
+    UserKey { value: vec![0, 0xff, b'v'].into(), session: SessionId(300), owner: None }
 }
 
 pub(super) const EXIT: Exit = Exit { code: -1, signal: 9 };

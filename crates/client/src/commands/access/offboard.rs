@@ -15,7 +15,6 @@ use crate::output::{self, Format};
 use crate::selectors::{BULK_PAGE_SIZE, bulk, each_page};
 
 pub(crate) const NO_ROLE: &str = "none";
-const ROOT: &str = "root";
 
 pub(super) fn remove(global: &Global, name: &str) -> Outcome {
     // These stand for the default role and for login nodes.
@@ -84,31 +83,24 @@ pub(super) fn remove(global: &Global, name: &str) -> Outcome {
 /// tenants that listed them.
 async fn leave_tenants(client: &Client, user: &str) -> Result<Vec<String>, proto::Error> {
     let mut left = Vec::new();
-    for tenant in client.list_tenants(v1::ListTenantsRequest::default()).await?.tenants {
+    let all = client.list_tenants(v1::ListTenantsRequest::default()).await?;
+    for tenant in all.tenants {
+        // Below the latest feature level, a tenant without members admits everyone.
+        let would_open = !all.closed_by_default && tenant.members == [user];
         let removal = |list: &[String]| {
             list.iter().any(|name| name == user).then(|| v1::Names { names: vec![format!("-{user}")] })
         };
-        let (owners, mut members) = (removal(&tenant.owners), removal(&tenant.members));
-        let default_for = removal(&tenant.default_for);
-        let direct_members = tenant.direct_members.as_ref().and_then(|list| removal(&list.names));
-        let direct_members = direct_members.map(|change| v1::OptionalNames { list: Some(change) });
-        if owners.is_none() && members.is_none() && default_for.is_none() && direct_members.is_none() {
-            continue;
-        }
-        // An empty list would admit everyone. Root may submit to any tenant anyway.
-        if let Some(change) = members.as_mut().filter(|_| tenant.members.iter().all(|name| name == user)) {
-            change.names = vec![ROOT.to_owned()];
-        }
-        let (request_id, name) = (proto::request_id(), tenant.name.clone());
         let request = v1::SetTenantRequest {
-            request_id,
-            name,
-            owners,
-            members,
-            direct_members,
-            default_for,
+            request_id: proto::request_id(),
+            name: tenant.name.clone(),
+            owners: removal(&tenant.owners),
+            members: if would_open { None } else { removal(&tenant.members) },
+            default_for: removal(&tenant.default_for),
             ..Default::default()
         };
+        if request.owners.is_none() && request.members.is_none() && request.default_for.is_none() {
+            continue;
+        }
         client.set_tenant(request).await?;
         left.push(tenant.name);
     }

@@ -146,6 +146,17 @@ fn level(global: &Global, to: u32) -> Outcome {
     if to > 0 {
         eprintln!("The cluster uses level {}. Replicas that do not support it can no longer join.", reply.level);
     }
+    if !reply.changes.is_empty() {
+        eprintln!(
+            "{}",
+            if to == u32::from(vocabulary::release::LEVEL) {
+                "This has changed:"
+            } else {
+                "The next level will change:"
+            }
+        );
+        reply.changes.iter().for_each(|change| eprintln!("  {change}"));
+    }
     if !reply.users_at_quota.is_empty() {
         eprintln!(
             "The stored files of these users have reached the quota, so their new jobs wait: {}. They can delete files \

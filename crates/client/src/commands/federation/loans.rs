@@ -17,7 +17,7 @@ pub struct Host {
     #[arg(long, value_name = "USER", required_unless_present = "stop", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     account: Option<String>,
     /// Tenant that the partner's jobs count against; created if it does not exist
-    #[arg(long, default_value = "guests")]
+    #[arg(long, default_value = vocabulary::members::GUEST_TENANT)]
     tenant: String,
     /// Stop accepting the partner's jobs; those already accepted continue
     #[arg(long, conflicts_with_all = ["account", "tenant"])]

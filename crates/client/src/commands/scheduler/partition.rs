@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use api_model::request::kept_fields::OmittedFields;
 use api_model::view;
 use proto::v1;
 use serde_json::json;
@@ -15,7 +16,7 @@ use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::output::humanize::{counted, limited};
 use crate::output::{self, Format, Row};
-use crate::values::{duration_or_none_ms, with_unit_ms};
+use crate::values::{duration_or_none_ms, listed, with_unit_ms};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -29,7 +30,7 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Create or replace a partition for `sbatch --partition`; omitted options are reset to their defaults
+    /// Create a partition for `sbatch --partition`, or change the given settings of one, keeping the others
     Set(SetArgs),
     /// List partitions and their nodes
     List,
@@ -44,22 +45,23 @@ enum Verb {
 pub(crate) struct SetArgs {
     /// Partition name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     partition: String,
-    /// Select the partition's nodes by label, as in `ares submit --constraint` [default: all]
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "EXPR")]
-    constraint: String,
-    /// Time limit for jobs that do not set one, such as 1h [default: none]
+    /// Select the partition's nodes by label, as in `ares submit --constraint`; "" for all [default: all]
+    #[arg(long, value_name = "EXPR")]
+    constraint: Option<String>,
+    /// Time limit for jobs that do not set one, such as 1h, or `none` [default: none]
     #[arg(long, value_name = "TIME")]
     default_limit: Option<String>,
-    /// Maximum time limit for jobs in the partition [default: no maximum]
+    /// Maximum time limit for jobs in the partition, or `none` [default: none]
     #[arg(long, value_name = "TIME")]
     max_limit: Option<String>,
     /// Make this the default partition, replacing any previous default
-    #[arg(long)]
-    default: bool,
-    /// Tenants that may use the partition, with their subtenants. No job of another tenant starts on its nodes
-    /// [default: all]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "true|false", hide_possible_values = true)]
+    default: Option<bool>,
+    /// Tenants that may use the partition, with their subtenants. No job of another tenant starts on its nodes;
+    /// "*" admits all [default: all]
     #[arg(long, value_name = "TENANTS", value_delimiter = ',')]
-    tenants: Vec<String>,
+    tenants: Option<Vec<String>>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -67,53 +69,62 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Set(args) => set(args, &global),
         Verb::List => list(&global),
         Verb::Remove { partition } => {
-            change(v1::Partition { name: partition.clone(), ..Default::default() }, true, &global)?;
+            let removed = Some(v1::Partition { name: partition.clone(), ..Default::default() });
+            let request = v1::SetPartitionRequest { partition: removed, remove: true, ..Default::default() };
+            runtime()?.block_on(change(&client(&global)?, request))?;
             report_change(&partition, "is removed", &global)
         }
     }
 }
 
 /// 0 stands for none.
-fn limit_ms(option: &str, text: Option<&str>) -> Result<u64, Failure> {
-    match text {
-        Some(text) if duration_or_none_ms(option, text)? > 0 => with_unit_ms(option, text),
-        _ => Ok(0),
+fn limit_ms(option: &str, text: Option<&str>) -> Result<Option<u64>, Failure> {
+    let Some(text) = text else { return Ok(None) };
+    if text == "none" || duration_or_none_ms(option, text)? == 0 {
+        return Ok(Some(0));
     }
+    with_unit_ms(option, text).map(Some)
 }
 
-pub(crate) fn request(args: &SetArgs) -> Result<v1::Partition, Failure> {
-    Ok(v1::Partition {
-        name: args.partition.clone(),
-        constraint: args.constraint.clone(),
-        default_limit_ms: limit_ms("--default-limit", args.default_limit.as_deref())?,
-        max_limit_ms: limit_ms("--max-limit", args.max_limit.as_deref())?,
-        is_default: args.default,
+/// The partition with the given settings, and the fields that are not given.
+pub(crate) fn request(args: SetArgs) -> Result<(v1::Partition, OmittedFields), Failure> {
+    let default_limit_ms = limit_ms("--default-limit", args.default_limit.as_deref())?;
+    let max_limit_ms = limit_ms("--max-limit", args.max_limit.as_deref())?;
+    let mut omitted = OmittedFields::default();
+    let partition = v1::Partition {
+        name: args.partition,
+        constraint: omitted.given_or_default("constraint", args.constraint),
+        default_limit_ms: omitted.given_or_default("default_limit_ms", default_limit_ms),
+        max_limit_ms: omitted.given_or_default("max_limit_ms", max_limit_ms),
+        is_default: omitted.given_or_default("is_default", args.default),
         nodes: Vec::new(),
-        tenants: args.tenants.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect(),
-    })
+        tenants: omitted.given_or_default("tenants", args.tenants.map(|names| listed(&names.join(",")))),
+    };
+    Ok((partition, omitted))
 }
 
 fn set(args: SetArgs, global: &Global) -> Outcome {
-    let partition = request(&args)?;
-    // The command replaces the partition, so an omitted --tenants opens it.
-    let what = format!("is set, for tenants: {}. ares partition list shows its nodes", allowed_tenants(&partition));
-    change(partition, false, global)?;
-    report_change(&args.partition, &what, global)
+    let (mut partition, omitted) = request(args)?;
+    let name = partition.name.clone();
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        let existing =
+            client.list_partitions(v1::ListPartitionsRequest { read: read_mode(false), nodes: false }).await?;
+        let keep = omitted.fill(&mut partition, existing.partitions.iter().find(|present| present.name == name));
+        change(&client, v1::SetPartitionRequest { partition: Some(partition), keep, ..Default::default() }).await
+    })?;
+    report_change(&name, "is set. ares partition list shows its nodes", global)
 }
 
 fn allowed_tenants(partition: &v1::Partition) -> String {
     if partition.tenants.is_empty() { "all".to_owned() } else { partition.tenants.join(",") }
 }
 
-fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(), Failure> {
-    let client = client(global)?;
-    runtime()?.block_on(async {
-        let partition = Some(partition);
-        let request = v1::SetPartitionRequest { request_id: proto::request_id(), partition, remove };
-        let reply = with_warnings(&client, async { client.set_partition(request).await.map_err(refused) }).await?;
-        exceeding_jobs::warn(&reply.exceeding);
-        Ok(())
-    })
+async fn change(client: &proto::Client, request: v1::SetPartitionRequest) -> Result<(), Failure> {
+    let request = v1::SetPartitionRequest { request_id: proto::request_id(), ..request };
+    let reply = with_warnings(client, async { client.set_partition(request).await.map_err(refused) }).await?;
+    exceeding_jobs::warn(&reply.exceeding);
+    Ok(())
 }
 
 fn refused(error: proto::Error) -> Failure {

@@ -58,7 +58,8 @@ pub(crate) struct Set {
     /// How long resources freed by preemption are held for the preempting job, beyond the preempted jobs' grace period
     #[arg(long, value_name = "TIME")]
     claim: Option<String>,
-    /// Longest grace period of a preempted job, whatever its --kill-grace, such as 5m, or `none` for no cap
+    /// Longest grace period of a preempted job, whatever its --kill-grace, or `none` for no cap. With a cap, earlier
+    /// preemptions do not protect a job from a guarantee [default: 5m in a secure cluster]
     #[arg(long, value_name = "TIME")]
     preempt_grace: Option<String>,
     /// Time slice for preemptible jobs without a time limit, in GPU time, such as 200m (200 minutes on one GPU); 0
@@ -72,6 +73,7 @@ pub(crate) struct Set {
     #[arg(long, value_name = "TIME")]
     turn_wait: Option<String>,
     /// Whose jobs may share a GPU (--gpus 0.25, --gpu-mem); shares have no hardware isolation. Running jobs are unaffected
+    /// [default: same-user in a secure cluster]
     #[arg(long, value_name = "WHO", value_parser = ["anyone", "same-user", "off"])]
     gpu_sharing: Option<String>,
     /// Priority class for jobs that do not set one, which determines their preemption and time slicing; "" for none
@@ -81,6 +83,7 @@ pub(crate) struct Set {
     idle: IdleArgs,
     /// Highest --priority allowed without a priority class, or `any`. With a cap, a negative --nice counts as 0.
     /// Operators are exempt. In an open cluster it applies to all and only prevents mistakes, since any user can change it
+    /// [default: 0 in a secure cluster]
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     max_priority: Option<String>,
     /// Default lease: how long jobs keep running while the replicas are unreachable, and also how long they wait to

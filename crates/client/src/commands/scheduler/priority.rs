@@ -2,10 +2,12 @@
 
 use std::process::ExitCode;
 
+use api_model::request::kept_fields::PrioritySettings;
 use api_model::view;
 use proto::v1;
 use serde_json::json;
 
+use super::tenant::is_closed_by_default;
 use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
 use crate::connect::refusal::by_options;
@@ -13,11 +15,12 @@ use crate::connect::{client, runtime};
 use crate::exit::Outcome;
 use crate::global::Global;
 use crate::output::{self, Format, Row};
+use crate::values::listed;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 EXAMPLES:
-  ares priority create urgent --value 100 --preempts
+  ares priority create urgent --value 100 --preempts --tenants vision
   ares priority create spot --value -10 --preemptible
   ares submit --priority-class spot --gpus 1 -- python3 train.py")]
 pub struct Args {
@@ -28,8 +31,9 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
     /// Create a priority class
+    #[command(mut_arg("value", |value| value.required(true)))]
     Create(Set),
-    /// Replace all settings of a priority class
+    /// Change the given settings of a priority class, keeping the others
     Set(Set),
     /// List priority classes, highest first
     List,
@@ -46,16 +50,19 @@ pub(crate) struct Set {
     priority: String,
     /// Priority value; higher values are scheduled first, and jobs without a priority have 0
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
-    value: i32,
-    /// Restrict the class to these tenants and their subtenants [default: all]
+    value: Option<i32>,
+    /// Tenants that may use the class, with their subtenants; "*" admits all [default: all, but in a secure cluster
+    /// nobody if the class preempts]
     #[arg(long, value_delimiter = ',', value_name = "TENANT")]
-    tenants: Vec<String>,
+    tenants: Option<Vec<String>>,
     /// Allow jobs in this class to preempt lower-priority preemptible jobs
-    #[arg(long)]
-    preempts: bool,
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "true|false", hide_possible_values = true)]
+    preempts: Option<bool>,
     /// Allow jobs in this class to be preempted by a higher class that has --preempts
-    #[arg(long)]
-    preemptible: bool,
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "true|false", hide_possible_values = true)]
+    preemptible: Option<bool>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -72,40 +79,23 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
-pub(crate) fn request(set: Set) -> v1::Priority {
-    v1::Priority {
-        name: set.priority,
-        value: set.value,
-        tenants: set.tenants,
-        preempts: set.preempts,
-        preemptible: set.preemptible,
-    }
+/// The class after the change, and the fields that it keeps.
+pub(crate) fn request(set: Set, existing: &[v1::Priority]) -> (v1::Priority, Vec<String>) {
+    let Set { priority, value, tenants, preempts, preemptible } = set;
+    let tenants = tenants.map(|names| listed(&names.join(",")));
+    PrioritySettings { value, tenants, preempts, preemptible }.into_class(priority, existing)
 }
 
 fn change(set: Set, create: bool, global: &Global) -> Outcome {
     let name = set.priority.clone();
-    let priority = request(set);
-    let (runtime, client) = (runtime()?, client(global)?);
-    let before = runtime.block_on(client.list_priorities(v1::ListPrioritiesRequest { read: read_mode(false) }))?;
-    let dropped = before.priorities.iter().find(|old| old.name == name).map(|old| dropped_settings(old, &priority));
-    let request = v1::SetPriorityRequest { request_id: proto::request_id(), create, priority: Some(priority) };
-    let change = async { client.set_priority(request).await.map_err(by_options) };
-    runtime.block_on(with_warnings(&client, change))?;
-    for (effect, option) in dropped.unwrap_or_default() {
-        eprintln!("WARNING: priority {name} {effect}. To undo that, repeat the command with {option}.");
-    }
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        let existing = client.list_priorities(v1::ListPrioritiesRequest { read: read_mode(false) }).await?;
+        let (class, keep) = request(set, &existing.priorities);
+        let request = v1::SetPriorityRequest { request_id: proto::request_id(), create, priority: Some(class), keep };
+        with_warnings(&client, async { client.set_priority(request).await.map_err(by_options) }).await
+    })?;
     done(global, &name, if create { "is created" } else { "is changed" })
-}
-
-/// The effect of each setting that a replacement omits, and the option that keeps it.
-fn dropped_settings(old: &v1::Priority, new: &v1::Priority) -> Vec<(&'static str, String)> {
-    let is_opened = !old.tenants.is_empty() && new.tenants.is_empty();
-    let settings = [
-        (is_opened, "is now open to all tenants", format!("--tenants {}", old.tenants.join(","))),
-        (old.preempts && !new.preempts, "no longer preempts", "--preempts".to_owned()),
-        (old.preemptible && !new.preemptible, "is no longer preemptible", "--preemptible".to_owned()),
-    ];
-    settings.into_iter().filter_map(|(is_dropped, effect, option)| is_dropped.then_some((effect, option))).collect()
 }
 
 fn done(global: &Global, name: &str, what: &str) -> Outcome {
@@ -120,7 +110,10 @@ fn done(global: &Global, name: &str, what: &str) -> Outcome {
 
 fn list(global: &Global) -> Outcome {
     let request = v1::ListPrioritiesRequest { read: read_mode(false) };
-    let reply = runtime()?.block_on(client(global)?.list_priorities(request))?;
+    let runtime = runtime()?;
+    let client = client(global)?;
+    let reply = runtime.block_on(client.list_priorities(request))?;
+    let is_closed = runtime.block_on(is_closed_by_default(&client))?;
     let yes = |set: bool| if set { "yes" } else { "no" }.to_owned();
     let rows = reply.priorities.iter().map(|priority| Row {
         name: priority.name.clone(),
@@ -129,7 +122,7 @@ fn list(global: &Global) -> Outcome {
             priority.value.to_string(),
             yes(priority.preempts),
             yes(priority.preemptible),
-            if priority.tenants.is_empty() { "all".to_owned() } else { priority.tenants.join(",") },
+            allowed_tenants(priority, is_closed),
         ],
         json: view::to_json(view::Priority::new(priority)),
     });
@@ -137,16 +130,10 @@ fn list(global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn redefining_a_priority_class_reports_only_the_dropped_settings() {
-        let plain = v1::Priority::default();
-        let rush = v1::Priority { tenants: vec!["a".into(), "b".into()], preempts: true, ..plain.clone() };
-        let options: Vec<String> = dropped_settings(&rush, &plain).into_iter().map(|(_, option)| option).collect();
-        assert_eq!(options, ["--tenants a,b", "--preempts"]);
-        assert!(dropped_settings(&rush, &rush).is_empty() && dropped_settings(&plain, &rush).is_empty());
+fn allowed_tenants(class: &v1::Priority, is_closed_by_default: bool) -> String {
+    match class.tenants.as_slice() {
+        [] if class.preempts && is_closed_by_default => "none".to_owned(),
+        [] => "all".to_owned(),
+        tenants => tenants.join(","),
     }
 }

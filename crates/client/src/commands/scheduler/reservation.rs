@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use api_model::view::{self, reservation_state};
 use proto::v1;
 use serde_json::json;
+use vocabulary::members::{EVERYONE, has};
 
 use crate::connect::calls::{ahead_ms, read_mode};
 use crate::connect::feature_level::require_level_of;
@@ -59,7 +60,8 @@ struct Create {
     /// Reserve the nodes for maintenance: no job can start on them
     #[arg(long, conflicts_with_all = ["tenants", "users"])]
     maintenance: bool,
-    /// Allow these tenants and their subtenants to use the reservation [default: all]
+    /// Allow these tenants and their subtenants to use the reservation; "*" admits all [default: nobody in a
+    /// secure cluster]
     #[arg(long, value_delimiter = ',', value_name = "TENANT")]
     tenants: Vec<String>,
     /// Allow these users to use the reservation, regardless of tenant
@@ -273,7 +275,7 @@ fn report(made: v1::Reservation, global: &Global) -> Outcome {
         time(made.start_unix_ms),
         time(made.end_unix_ms)
     );
-    eprintln!("It is for {}.", admitted(&made));
+    eprintln!("It is for {}.", admitted(&made, is_closed(global)?));
     if !made.begun {
         eprintln!(
             "Other jobs now start on these nodes only if they have a time limit that ends before the reservation."
@@ -302,6 +304,7 @@ fn all(global: &Global) -> Result<Vec<v1::Reservation>, Failure> {
 
 fn list(global: &Global) -> Outcome {
     let windows = all(global)?;
+    let is_closed = is_closed(global)?;
     let rows = windows.iter().map(|window| Row {
         name: window.name.clone(),
         cells: vec![
@@ -309,7 +312,7 @@ fn list(global: &Global) -> Outcome {
             reservation_state(window).to_owned(),
             time(window.start_unix_ms),
             time(window.end_unix_ms),
-            admitted(window),
+            admitted(window, is_closed),
             nodes_of(window),
             window.strangers.to_string(),
             window.reason.clone(),
@@ -339,7 +342,7 @@ fn show(name: &str, global: &Global) -> Outcome {
                 ("State", reservation_state(&window).to_owned()),
                 ("Start", time(window.start_unix_ms)),
                 ("End", time(window.end_unix_ms)),
-                ("For", admitted(&window)),
+                ("For", admitted(&window, is_closed(global)?)),
                 ("Nodes", window.nodes.join(",")),
                 (
                     "At start",
@@ -354,13 +357,20 @@ fn show(name: &str, global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn admitted(window: &v1::Reservation) -> String {
+fn is_closed(global: &Global) -> Result<bool, Failure> {
+    Ok(super::tenant::tenants(global)?.closed_by_default)
+}
+
+fn admitted(window: &v1::Reservation, is_closed_by_default: bool) -> String {
     if window.maintenance {
         return "no job (maintenance)".to_owned();
     }
     let users = window.users.iter().map(|user| format!("user {user}"));
     let named: Vec<String> = window.tenants.iter().cloned().chain(users).collect();
-    if named.is_empty() { "all jobs".to_owned() } else { named.join(",") }
+    if named.is_empty() && is_closed_by_default {
+        return "nobody, until it has --tenants or --users".to_owned();
+    }
+    if named.is_empty() || has(&window.tenants, EVERYONE) { "all jobs".to_owned() } else { named.join(",") }
 }
 
 /// The names of up to four nodes, or the number of nodes.

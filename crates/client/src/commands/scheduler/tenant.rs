@@ -20,8 +20,8 @@ use crate::output::humanize::counted;
 use crate::output::{self, Format, Row};
 use crate::values::{self, listed, share_ppm, size_mib, with_unit_ms};
 
-/// The value of `--direct-members` that removes the list.
-const ALL_MEMBERS: &str = "*";
+pub const NO_DIRECT_MEMBERS: &str =
+    "members now admits users to this tenant alone: list its direct members there, and the others in its subtenants";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -113,14 +113,10 @@ pub(crate) struct Set {
     /// removes one, "" clears the list
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     owners: Option<String>,
-    /// Users who can submit to the tenant and its subtenants, in a secure cluster; +NAME adds one, -NAME removes one,
-    /// "" allows everyone
+    /// Users who can submit to this tenant, in a secure cluster; +NAME adds one, -NAME removes one, "*" admits all, and
+    /// @unlisted those whom no tenant names [default: nobody]
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     members: Option<String>,
-    /// The only members who can submit to the tenant itself, where its subtenants' limits do not apply; +NAME adds
-    /// one, -NAME removes one, "" allows nobody, "*" allows all members [default: *]
-    #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
-    direct_members: Option<String>,
     /// Let the listed members read each other's jobs, output and files, for jobs submitted from now on [default: false]
     #[arg(long, value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
     members_read: Option<bool>,
@@ -172,29 +168,32 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     };
     let client = client(global)?;
     let lists = [&request.owners, &request.members, &request.default_for];
-    let has_people = lists.iter().any(|list| list.is_some()) || request.direct_members.is_some();
+    let has_people = lists.iter().any(|list| list.is_some());
     let whose = runtime()?.block_on(async {
         let reply = with_warnings(&client, async { client.set_tenant(request).await.map_err(by_options) }).await?;
         exceeding_jobs::warn(&reply.exceeding);
         if !has_people {
             return Ok::<_, Failure>(None);
         }
-        let tenants = client.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }).await?.tenants;
-        Ok(tenants.iter().find(|tenant| tenant.name == name).map(whose))
+        let all = client.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }).await?;
+        Ok(all.tenants.iter().find(|tenant| tenant.name == name).map(|tenant| whose(tenant, &all)))
     })?;
     done(global, &name, &format!("{done_what}{}", whose.unwrap_or_default()))
 }
 
 /// The users that the tenant lists now.
-fn whose(tenant: &v1::Tenant) -> String {
-    let (owners, members) = (people(&tenant.owners, "none"), people(&tenant.members, "all users"));
+fn whose(tenant: &v1::Tenant, all: &v1::ListTenantsReply) -> String {
+    let owners = people(&tenant.owners, "none");
+    let members = describe_members(tenant, all);
     let default_for = match tenant.default_for.as_slice() {
         [] => String::new(),
         users => format!("; default for: {}", users.join(", ")),
     };
-    let direct =
-        tenant.direct_members.as_ref().map(|list| format!("; direct members: {}", people(&list.names, "none")));
-    format!(" (owners: {owners}; members: {members}{}{default_for})", direct.unwrap_or_default())
+    format!(" (owners: {owners}; members: {members}{default_for})")
+}
+
+fn describe_members(tenant: &v1::Tenant, all: &v1::ListTenantsReply) -> String {
+    people(&tenant.members, if all.closed_by_default { "none" } else { "all users" })
 }
 
 fn people(names: &[String], none: &str) -> String {
@@ -239,9 +238,7 @@ pub(crate) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Fa
         owners: set.owners.map(|names| v1::Names { names: listed(&names) }),
         members: set.members.map(|names| v1::Names { names: listed(&names) }),
         members_read: set.members_read,
-        direct_members: set.direct_members.map(|names| v1::OptionalNames {
-            list: (names.trim() != ALL_MEMBERS).then(|| v1::Names { names: listed(&names) }),
-        }),
+        direct_members: None,
         default_for: set.default_for.map(|names| v1::Names { names: listed(&names) }),
         start_within_ms: limit_ms("--start-within", set.start_within.as_deref())?,
         start_share_ppm: set.start_share.map(|text| share_ppm("--start-share", &text)).transpose()?,
@@ -282,6 +279,11 @@ fn counts(option: &str, text: &str) -> Result<HashMap<String, u32>, Failure> {
             })
         })
         .collect()
+}
+
+/// Whether an empty access list admits nobody in this cluster.
+pub(super) async fn is_closed_by_default(client: &proto::Client) -> Result<bool, proto::Error> {
+    Ok(client.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }).await?.closed_by_default)
 }
 
 pub(crate) fn tenants(global: &Global) -> Result<v1::ListTenantsReply, Failure> {
@@ -326,13 +328,6 @@ fn show(name: &str, global: &Global) -> Outcome {
                 class => class,
             };
             let parent = if tenant.parent.is_empty() { "none" } else { &tenant.parent };
-            let direct = match &tenant.direct_members {
-                Some(list) => format!(
-                    "from its owners{}",
-                    list.names.iter().flat_map(|name| [", ", name.as_str()]).collect::<String>()
-                ),
-                None => "from all members".to_owned(),
-            };
             for (head, text) in [
                 ("Tenant", tenant.name.as_str()),
                 ("Parent", parent),
@@ -348,8 +343,7 @@ fn show(name: &str, global: &Global) -> Outcome {
                 ("Promised", &promised(tenant)),
                 ("Idle GPUs", &idle_policy::describe(tenant.idle.as_ref())),
                 ("Owners", &people(&tenant.owners, "none")),
-                ("Members", &people(&tenant.members, "all users")),
-                ("Own jobs", &direct),
+                ("Members", &describe_members(tenant, &all)),
                 ("Sharing", if tenant.members_read { "members read each other's jobs" } else { "off" }),
                 ("Default of", &people(&tenant.default_for, "no user")),
                 ("Used", &hours(tenant.usage_gpu_ms)),

@@ -5,8 +5,9 @@ use std::iter::successors;
 
 use api_model::view::spelled;
 use proto::v1::{self, SetTenantRequest as Tenant};
+use vocabulary::members::{EVERYONE, has, is_wildcard};
 
-pub(super) fn collect(site: &v1::Site, nodes: &[v1::Node]) -> Vec<String> {
+pub(super) fn collect(site: &v1::Site, nodes: &[v1::Node], is_closed_by_default: bool) -> Vec<String> {
     let tree = Tree::new(&site.tenants);
     let types = tree.types();
     let mut warnings = tree.guarantees_above_capacity(nodes);
@@ -14,16 +15,18 @@ pub(super) fn collect(site: &v1::Site, nodes: &[v1::Node]) -> Vec<String> {
         let chain = tree.chain(tenant);
         warnings.extend(guarantee_above_limit(tenant, &chain));
         warnings.extend(default_above_maximum(tenant, &chain));
-        warnings.extend(refused_users(tenant, &chain, site));
+        if is_closed_by_default {
+            warnings.extend(refused_users(tenant, &chain, site));
+            warnings.extend(tree.admits_nobody(tenant, &chain));
+        }
         if tenant.may_borrow == Some(false) && types.iter().all(|slug| tree.guaranteed(tenant, slug) == 0) {
             warnings.push(format!("Tenant {} has no guarantee and may not borrow, so it gets no GPU.", tenant.name));
         }
-        if tenant.members_read == Some(true) && names(&tenant.members).is_empty() {
-            warnings.push(format!("Tenant {} lists no members, so members-read shares nothing.", tenant.name));
+        if tenant.members_read == Some(true) && names(&tenant.members).iter().all(|name| is_wildcard(name)) {
+            warnings.push(format!("Tenant {} names no members, so members-read shares nothing.", tenant.name));
         }
         // Only a secure cluster has roles.
-        let has_direct_members = tenant.direct_members.as_ref().is_some_and(|users| users.list.is_some());
-        let has_lists = has_direct_members || !names(&tenant.owners).is_empty() || !names(&tenant.members).is_empty();
+        let has_lists = !names(&tenant.owners).is_empty() || !names(&tenant.members).is_empty();
         if site.roles.is_empty() && has_lists {
             let name = &tenant.name;
             warnings
@@ -65,6 +68,18 @@ impl<'a> Tree<'a> {
 
     fn guaranteed_below(&self, parent: &str, slug: &str) -> u64 {
         self.children.get(parent).into_iter().flatten().map(|child| self.guaranteed(child, slug)).sum()
+    }
+
+    /// A parent without members is usual, and so is a closed default tenant.
+    fn admits_nobody(&self, tenant: &Tenant, chain: &[&Tenant]) -> Option<String> {
+        let name = tenant.name.as_str();
+        let has_users = tenant.members.is_some() || chain.iter().any(|above| !names(&above.owners).is_empty());
+        if has_users || self.children.contains_key(name) {
+            return None;
+        }
+        Some(format!(
+            "Tenant {name} has no members, so only operators can submit to it: ares tenant set {name} --members NAMES."
+        ))
     }
 
     fn guarantees_above_capacity(&self, nodes: &[v1::Node]) -> Vec<String> {
@@ -112,32 +127,21 @@ fn default_above_maximum(tenant: &Tenant, chain: &[&Tenant]) -> Option<String> {
     ))
 }
 
-/// The tenant's members, and those whose default it is, who cannot submit to it.
+/// Those whose default tenant it is, but who cannot submit to it.
 fn refused_users(tenant: &Tenant, chain: &[&Tenant], site: &v1::Site) -> Vec<String> {
-    let is_exempt = |user: &String| {
+    let members = names(&tenant.members);
+    let is_admitted = |user: &str| {
         let is_operator = site.roles.get(user).is_some_and(|role| ["operator", "admin"].contains(&role.as_str()));
-        is_operator || user == "root" || chain.iter().any(|above| names(&above.owners).contains(user))
+        let is_owner = chain.iter().any(|above| has(names(&above.owners), user));
+        is_operator || user == "root" || is_owner || has(members, user) || has(members, EVERYONE)
     };
-    let expected: BTreeSet<&String> =
-        names(&tenant.members).iter().chain(names(&tenant.default_for)).filter(|user| !is_exempt(user)).collect();
-    let mut warnings = Vec::new();
-    if let Some(direct) = tenant.direct_members.as_ref().and_then(|users| users.list.as_ref()) {
-        for user in names(&tenant.default_for).iter().filter(|user| !is_exempt(user) && !direct.names.contains(user)) {
-            let name = &tenant.name;
-            warnings.push(format!(
-                "{user} cannot submit to their default tenant {name}: choose a subtenant as their default, or run \
-                 ares tenant set {name} --direct-members +{user}."
-            ));
-        }
-    }
-    for above in chain.iter().filter(|above| !names(&above.members).is_empty()) {
-        for user in expected.iter().filter(|user| !names(&above.members).contains(user)) {
-            let (name, closed) = (&tenant.name, &above.name);
-            warnings.push(format!(
-                "{user} cannot submit to tenant {name} without being a member of {closed}: run ares tenant set \
-                 {closed} --members +{user}."
-            ));
-        }
-    }
-    warnings
+    let name = &tenant.name;
+    let refused = names(&tenant.default_for).iter().filter(|user| !is_admitted(user));
+    refused
+        .map(|user| {
+            format!(
+                "{user} cannot submit to their default tenant {name}: run ares tenant set {name} --members +{user}."
+            )
+        })
+        .collect()
 }

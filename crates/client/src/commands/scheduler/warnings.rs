@@ -6,9 +6,11 @@
 use std::collections::BTreeSet;
 
 use proto::{Client, Message, v1};
+use vocabulary::members::is_wildcard;
 use vocabulary::site::{DEFAULTS, PARTITIONS, PRIORITIES};
 
 use super::object_key::path;
+use super::tenant::is_closed_by_default;
 use super::tenant_warnings;
 use crate::commands::access::offboard::NO_ROLE;
 use crate::connect::calls::read_mode;
@@ -19,8 +21,8 @@ use crate::partitions::meets_constraint;
 /// A failure is only a warning too, because the file may already be applied.
 pub(crate) async fn about_file(client: &Client, reply: &v1::ApplySiteReply) -> Vec<String> {
     let Some((before, after)) = reply.before.as_ref().zip(reply.after.as_ref()) else { return Vec::new() };
-    let mut warnings = match client.list_nodes(v1::ListNodesRequest::default()).await {
-        Ok(listed) => about_site(after, &listed.nodes),
+    let mut warnings = match ClusterFacts::load(client).await {
+        Ok(facts) => about_site(after, &facts),
         Err(error) => vec![format!("The settings are not checked against the nodes: {error}.")],
     };
     warnings.extend(about_new_users(client, before, after));
@@ -37,16 +39,30 @@ pub(crate) async fn with_warnings<T>(
     let result = change.await?;
     if let Ok(before) = before
         && let Ok(after) = client.get_site(request).await
-        && let Ok(listed) = client.list_nodes(v1::ListNodesRequest::default()).await
+        && let Ok(facts) = ClusterFacts::load(client).await
     {
-        let earlier = about_site(&before, &listed.nodes);
-        let added = about_site(&after, &listed.nodes).into_iter().filter(|warning| !earlier.contains(warning));
+        let earlier = about_site(&before, &facts);
+        let added = about_site(&after, &facts).into_iter().filter(|warning| !earlier.contains(warning));
         added.chain(about_new_users(client, &before, &after)).for_each(|warning| eprintln!("WARNING: {warning}"));
     }
     Ok(result)
 }
 
-fn about_site(site: &v1::Site, nodes: &[v1::Node]) -> Vec<String> {
+/// What the settings are checked against.
+struct ClusterFacts {
+    nodes: Vec<v1::Node>,
+    is_closed_by_default: bool,
+}
+
+impl ClusterFacts {
+    async fn load(client: &Client) -> Result<Self, proto::Error> {
+        let nodes = client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
+        Ok(Self { nodes, is_closed_by_default: is_closed_by_default(client).await? })
+    }
+}
+
+fn about_site(site: &v1::Site, facts: &ClusterFacts) -> Vec<String> {
+    let nodes = &facts.nodes;
     let defaults = site.job_defaults.as_ref().and_then(|defaults| v1::JobSpec::decode(&defaults.spec[..]).ok());
     let default_shape = defaults.and_then(|spec| spec.shape).unwrap_or_default();
 
@@ -55,12 +71,15 @@ fn about_site(site: &v1::Site, nodes: &[v1::Node]) -> Vec<String> {
     types.extend(by_type.flat_map(|types| types.counts.keys().cloned()));
     let mut warnings = Vec::from_iter(types.iter().filter_map(|name| about_gpu_type(name, nodes)));
 
-    warnings.extend(tenant_warnings::collect(site, nodes));
+    warnings.extend(tenant_warnings::collect(site, nodes, facts.is_closed_by_default));
     warnings.extend(about_constraint(DEFAULTS, &default_shape.constraint, nodes));
     for partition in &site.partitions {
         warnings.extend(about_constraint(&path(PARTITIONS, &partition.name), &partition.constraint, nodes));
     }
     warnings.extend(site.priorities.iter().filter_map(|class| about_class(class, &site.priorities)));
+    if facts.is_closed_by_default {
+        warnings.extend(site.priorities.iter().filter_map(about_closed_class));
+    }
     warnings
 }
 
@@ -93,6 +112,16 @@ fn about_class(class: &v1::Priority, all: &[v1::Priority]) -> Option<String> {
     (class.preempts && !has_victims).then(|| format!("{name} preempts, but no lower class is preemptible."))
 }
 
+fn about_closed_class(class: &v1::Priority) -> Option<String> {
+    if !class.preempts || !class.tenants.is_empty() {
+        return None;
+    }
+    let name = path(PRIORITIES, &class.name);
+    Some(format!(
+        "{name} preempts and lists no tenants, so nobody can use it: name some with --tenants, or '*' for all."
+    ))
+}
+
 fn about_new_users(client: &Client, before: &v1::Site, after: &v1::Site) -> Option<String> {
     unknown_users::remark(client, users(after).difference(&users(before)).cloned().collect())
 }
@@ -101,6 +130,6 @@ fn about_new_users(client: &Client, before: &v1::Site, after: &v1::Site) -> Opti
 fn users(site: &v1::Site) -> BTreeSet<String> {
     let with_roles = site.roles.iter().filter(|(name, role)| !name.is_empty() && *role != NO_ROLE);
     let lists = site.tenants.iter().flat_map(|tenant| [&tenant.owners, &tenant.members, &tenant.default_for]).flatten();
-    let lists = lists.chain(site.tenants.iter().filter_map(|tenant| tenant.direct_members.as_ref()?.list.as_ref()));
-    with_roles.map(|(name, _)| name).chain(lists.flat_map(|list| &list.names)).cloned().collect()
+    let listed = lists.flat_map(|list| &list.names).filter(|name| !is_wildcard(name));
+    with_roles.map(|(name, _)| name).chain(listed).cloned().collect()
 }

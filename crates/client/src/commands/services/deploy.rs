@@ -36,12 +36,6 @@ pub(super) async fn run(follower: &Follower, args: DeployArgs, global: &Global) 
     let request = v1::DeployServiceRequest { request_id, user: user(), spec, starts_now: wait };
     let reply = client.deploy_service(request).await.map_err(explain_refusal)?;
     let mut service = view::Service::new(&reply.service.unwrap_or_default());
-    if let Some(tenant) = &service.allow_tenant
-        && let Ok(listed) = client.list_tenants(v1::ListTenantsRequest::default()).await
-        && is_open_to_all(&listed.tenants, tenant)
-    {
-        eprintln!("Warning: tenant {tenant} has no member list, so every user can call the service.");
-    }
     let accepted =
         Accepted { job: &job, spec: &template, name: format!("service {name}"), sends_mail: reply.sends_mail };
     if format == Format::Table {
@@ -74,26 +68,5 @@ pub(super) fn print(service: &view::Service, format: Format) {
         (Format::Table, None) => {
             eprintln!("The replica has no --service-listen address. Connect with ares forward {name} 8000.");
         }
-    }
-}
-
-/// A member list also closes the tenant's descendants.
-fn is_open_to_all(tenants: &[v1::Tenant], name: &str) -> bool {
-    let tenant = tenants.iter().find(|tenant| tenant.name == name);
-    tenant.is_none_or(|tenant| tenant.members.is_empty() && is_open_to_all(tenants, &tenant.parent))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_tenant_is_open_unless_it_or_an_ancestor_lists_members() {
-        let tenants = [
-            v1::Tenant { name: "default".into(), ..Default::default() },
-            v1::Tenant { name: "lab".into(), members: vec!["ann".into()], ..Default::default() },
-            v1::Tenant { name: "vision".into(), parent: "lab".into(), ..Default::default() },
-        ];
-        assert_eq!(["default", "lab", "vision"].map(|name| is_open_to_all(&tenants, name)), [true, false, false]);
     }
 }

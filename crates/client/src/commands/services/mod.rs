@@ -46,7 +46,8 @@ enum Verb {
         /// Service name
         service: ServiceName,
     },
-    /// Remove a service, cancel its instances and revoke its tokens
+    /// Remove a service, cancel its instances and revoke its tokens. In a secure cluster, its name stays its user's
+    /// until an operator repeats this
     Remove {
         /// Service name
         service: ServiceName,
@@ -90,9 +91,11 @@ async fn roll_back(client: &Client, name: &ServiceName, format: Format) -> Resul
 }
 
 async fn remove(client: &Client, name: &ServiceName, format: Format) -> Result<(), Failure> {
-    name.fetch(client, false).await?;
     let request = v1::RemoveServiceRequest { request_id: proto::request_id(), user: user(), name: name.to_string() };
-    client.remove_service(request).await?;
+    client.remove_service(request).await.map_err(|error| match error.reason() {
+        reason if reason == proto::reason::NOT_FOUND.name => name.not_found(),
+        _ => error.into(),
+    })?;
     match format {
         Format::Json | Format::Jsonl => output::json(&json!({ "name": name.0 })),
         Format::Name => output::data_line(name),

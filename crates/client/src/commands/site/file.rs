@@ -17,8 +17,7 @@ use crate::submit::job_file::parse::directive;
 
 const SECTIONS: [&str; 7] = [POLICY, DEFAULTS, TENANTS, PRIORITIES, PARTITIONS, LICENSES, ROLES];
 /// Comma-separated options that the file has as lists, and as tables of counts.
-pub(super) const LIST_KEYS: [&str; 6] =
-    ["owners", "members", "direct-members", "default-for", "tenants", "idle-exempt"];
+pub(super) const LIST_KEYS: [&str; 5] = ["owners", "members", "default-for", "tenants", "idle-exempt"];
 pub(super) const COUNT_KEYS: [&str; 2] = ["guarantee", "limit-types"];
 
 #[derive(Clone, Debug, Default)]
@@ -37,7 +36,9 @@ pub(super) fn command(section: &str) -> Command {
     let command = match section {
         POLICY => policy::Set::augment_args(Command::new("policy set")),
         TENANTS => tenant::Set::augment_args(Command::new("tenant set")),
-        PRIORITIES => priority::Set::augment_args(Command::new("priority set")),
+        PRIORITIES => {
+            priority::Set::augment_args(Command::new("priority set")).mut_arg("value", |it| it.required(true))
+        }
         PARTITIONS => partition::SetArgs::augment_args(Command::new("partition set")),
         _ => return job::definitions(),
     };
@@ -89,6 +90,8 @@ fn table(source: &Source, section: &'static str, name: &str, table: &Entry<'_>) 
     for entry in table.children(source)? {
         let setting = if section == DEFAULTS {
             job_default(source, &command, &entry)?
+        } else if entry.name() == "direct-members" {
+            return Err(entry.unknown(source).advise(tenant::NO_DIRECT_MEMBERS));
         } else {
             let option = entry.option(source, &options, command.get_name())?;
             let words = flags(option, &entry).map_err(|message| source.error_at(&entry.span(), message))?;

@@ -33,8 +33,8 @@ fn add(site: &mut v1::Site, object: &Object) -> Result<(), Failure> {
         POLICY => site.policy = Some(policy::request(arguments(object)?)?),
         DEFAULTS => site.job_defaults = Some(job_defaults(&object.settings)?),
         TENANTS => site.tenants.push(tenant::request(arguments(object)?, false)?),
-        PRIORITIES => site.priorities.push(priority::request(arguments(object)?)),
-        PARTITIONS => site.partitions.push(partition::request(&arguments(object)?)?),
+        PRIORITIES => site.priorities.push(priority::request(arguments(object)?, &[]).0),
+        PARTITIONS => site.partitions.push(partition::request(arguments(object)?)?.0),
         LICENSES => {
             let count = object.value.parse().map_err(|_| Failure::usage("the count must be a positive integer"))?;
             site.licenses.insert(object.name.clone(), count);

@@ -84,19 +84,20 @@ fn site_for(scenario: &Scenario, cap: Option<i32>) -> Site {
     let mut site = Site { tick_ms: 0, ..Site::default() };
     site.join("n1", mock_v100());
     for name in TENANTS {
-        site.tenant(SetTenant { name: name.into(), ..SetTenant::default() });
+        site.tenant(SetTenant { name: name.into(), members: Some(vec!["*".into()]), ..SetTenant::default() });
     }
     if let Some(Class { name, value, preempts, preemptible }) = scenario.default_class {
-        let class = SetPriority { name: name.into(), create: true, value, tenants: Vec::new(), preempts, preemptible };
+        let class =
+            SetPriority { name: name.into(), create: true, value, tenants: vec!["*".into()], preempts, preemptible };
         site.command(Command::SetPriority(class));
     }
+    site.command_of("root", Command::SetPerson { name: "root".into(), role: Role::Admin });
     site.policy(SetPolicy {
         order: Some(scenario.order),
         default_class: scenario.default_class.map(|class| class.name.into()),
         max_priority: Some(cap),
         ..SetPolicy::default()
     });
-    site.command_of("root", Command::SetPerson { name: "root".into(), role: Role::Admin });
     site
 }
 

@@ -7,7 +7,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use scheduling::plan::{Cache, Limits, plan};
 use statemachine::command::SetTenant;
-use statemachine::record::{Ceiling, Policy, Role, StoredReply};
+use statemachine::record::{Ceiling, Policy, StoredReply};
 use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, Reply};
 
@@ -104,16 +104,11 @@ fn limits() -> Vec<(SetTenant, Holds)> {
             |it| USERS.iter().all(|user| it.running(|job| (job.user == *user).into()) <= 1),
             SetTenant { limit_jobs_per_user: Some(Some(1)), ..none() },
         ),
-        limit(|it| it.all(|job| job.user == "ann"), SetTenant { members: Some(vec!["ann".into()]), ..none() }),
-        limit(
-            |it| it.all(|job| job.user == "ann" || job.tenant != "lab"),
-            SetTenant { direct_members: Some(Some(vec!["ann".into()])), ..none() },
-        ),
     ]
 }
 
 /// For each field that is a limit, whether the policy sets it. A new field must be sorted here.
-fn set_limits(policy: Policy) -> [(&'static str, bool); 13] {
+fn set_limits(policy: Policy) -> [(&'static str, bool); 11] {
     let Policy {
         limit: Ceiling { gpus, by_type, cores, mem_mib },
         may_borrow,
@@ -123,9 +118,9 @@ fn set_limits(policy: Policy) -> [(&'static str, bool); 13] {
         budget_gpu_ms,
         limit_gpus_per_user,
         limit_jobs_per_user,
-        members,
-        direct_members,
         // Entitlements.
+        members: _,
+        direct_members: _,
         weight: _,
         guaranteed: _,
         owners: _,
@@ -149,8 +144,6 @@ fn set_limits(policy: Policy) -> [(&'static str, bool); 13] {
         ("budget_gpu_ms", budget_gpu_ms.is_some()),
         ("limit_gpus_per_user", limit_gpus_per_user.is_some()),
         ("limit_jobs_per_user", limit_jobs_per_user.is_some()),
-        ("members", !members.is_empty()),
-        ("direct_members", direct_members.is_some()),
     ]
 }
 
@@ -165,7 +158,7 @@ fn workload() -> impl Strategy<Value = Vec<Request>> {
     prop::collection::vec(request, 24)
 }
 
-/// A secure cluster in which `lab` has these settings.
+/// A cluster in which `lab` has these settings.
 fn site_with(limit: &SetTenant) -> Site {
     let mut site = Site { tick_ms: 0, ..Site::default() };
     for gpu_type in ["h100", "a100"] {
@@ -176,7 +169,6 @@ fn site_with(limit: &SetTenant) -> Site {
         let settings = if name == "lab" { limit.clone() } else { SetTenant::default() };
         site.tenant(SetTenant { name: name.into(), parent: Some(parent.into()), ..settings });
     }
-    site.command_of("root", Command::SetPerson { name: "root".into(), role: Role::Admin });
     site
 }
 

@@ -41,7 +41,7 @@ pub(super) fn operations() -> Vec<Operation> {
         Operation::new(Method::GET, "/v1/priorities/{name}", "showPriority", resource::show::<view::Priority>)
             .summary("Get a priority class"),
         Operation::new(Method::PUT, "/v1/priorities/{name}", "putPriority", resource::put::<view::Priority>)
-            .summary("Create or replace a priority class")
+            .summary("Create a priority class, or update the given fields")
             .idempotent(),
         Operation::new(Method::DELETE, "/v1/priorities/{name}", "deletePriority", priorities::delete)
             .summary("Delete a priority class; its jobs keep their priority")

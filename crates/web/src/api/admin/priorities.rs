@@ -1,5 +1,6 @@
 //! Priorities: list, set and delete.
 
+use api_model::request::kept_fields::PrioritySettings;
 use api_model::view;
 use axum::response::NoContent;
 use proto::v1;
@@ -12,20 +13,19 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::{RpcClient, call};
 
-/// The definition of a priority class.
-#[derive(Clone, Deserialize, JsonSchema)]
+/// Omitted fields are unchanged, or take their defaults in a new class.
+#[derive(Clone, Default, Deserialize, JsonSchema)]
+#[serde(default)]
 #[schemars(transform = accept_fields_of::<view::Priority>)]
 pub(super) struct PriorityChange {
-    /// Higher priorities start first.
-    value: i32,
-    /// Restricts who may use the class. Unrestricted by default.
-    #[serde(default)]
-    tenants: Vec<String>,
+    /// Higher priorities start first. A new class needs it.
+    value: Option<i32>,
+    /// The tenants that may use the class; "*" admits all. So does an empty list, unless the class preempts and the
+    /// cluster is secure.
+    tenants: Option<Vec<String>>,
     /// Its jobs may preempt preemptible jobs of lower priority.
-    #[serde(default)]
-    preempts: bool,
-    #[serde(default)]
-    preemptible: bool,
+    preempts: Option<bool>,
+    preemptible: Option<bool>,
 }
 
 impl Resource for view::Priority {
@@ -44,14 +44,14 @@ impl Resource for view::Priority {
     }
 
     async fn set(cx: &Context, name: String, change: PriorityChange, create: bool) -> Result<(), Problem> {
-        let priority = v1::Priority {
-            name,
-            value: change.value,
-            tenants: change.tenants,
-            preempts: change.preempts,
-            preemptible: change.preemptible,
-        };
-        let request = v1::SetPriorityRequest { request_id: cx.request_id()?, create, priority: Some(priority) };
+        let PriorityChange { value, tenants, preempts, preemptible } = change;
+        if create && value.is_none() {
+            return Err(Problem::invalid_field("value", "a new priority class needs it".to_owned()));
+        }
+        let existing = cx.rpc.read(call!(tenants, list_priorities, v1::ListPrioritiesRequest::default())).await?;
+        let settings = PrioritySettings { value, tenants, preempts, preemptible };
+        let (class, keep) = settings.into_class(name, &existing.priorities);
+        let request = v1::SetPriorityRequest { request_id: cx.request_id()?, create, priority: Some(class), keep };
         cx.rpc.change(call!(tenants, set_priority, request)).await.map(drop)
     }
 }

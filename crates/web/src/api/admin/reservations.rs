@@ -32,7 +32,7 @@ pub(super) struct NewReservation {
     /// No job may use the nodes.
     #[serde(default)]
     maintenance: bool,
-    /// Together with users, who may use the reservation. Defaults to everyone.
+    /// Together with users, who may use the reservation; "*" admits all. In a secure cluster, the default is nobody.
     #[serde(default)]
     tenants: Vec<String>,
     #[serde(default)]
@@ -114,7 +114,7 @@ pub(super) struct ReservationUpdate {
     duration_change_ms: Option<i64>,
     /// No job may use the nodes.
     maintenance: Option<bool>,
-    /// Together with users, who may use the reservation. If both are empty, everyone may.
+    /// Together with users, who may use the reservation; "*" admits all.
     tenants: Option<Vec<String>>,
     users: Option<Vec<String>>,
     nodes: Vec<String>,

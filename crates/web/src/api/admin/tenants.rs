@@ -53,10 +53,8 @@ pub(super) struct TenantChange {
     default_priority_class: Nullable<String>,
     /// Users who may manage its jobs.
     owners: Option<Vec<String>>,
-    /// Users who may submit to it; empty allows everyone.
+    /// Users who may submit to it, in a secure cluster; "*" admits all, and "@unlisted" those whom no tenant names.
     members: Option<Vec<String>>,
-    /// The only members who may submit to the tenant itself, beside its owners; empty allows nobody, null all members.
-    direct_members: Nullable<Vec<String>>,
     /// Lets its listed members read each other's jobs, output and files, for jobs submitted from then on.
     members_read: Option<bool>,
     /// Users whose jobs belong to it if they name no tenant.
@@ -112,10 +110,7 @@ impl Resource for view::Tenant {
             owners: change.owners.map(|names| v1::Names { names }),
             members: change.members.map(|names| v1::Names { names }),
             members_read: change.members_read,
-            direct_members: change
-                .direct_members
-                .0
-                .map(|list| v1::OptionalNames { list: list.map(|names| v1::Names { names }) }),
+            direct_members: None,
             default_for: change.default_for.map(|names| v1::Names { names }),
             limit_gpus_per_user: change.limit_gpus_per_user.0.map(|value| v1::Bound { value }),
             limit_jobs_per_user: change.limit_jobs_per_user.0.map(|value| v1::Bound { value }),

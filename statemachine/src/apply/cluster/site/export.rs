@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use crate::auth::rbac::{DEFAULT_ROLE_KEY, ROOT};
 use crate::command::{SetPolicy, SetPriority, SetTenant, Site};
-use crate::id::GpuTypeId;
+use crate::id::{GpuTypeId, TenantId};
 use crate::record::{Ceiling, IdlePolicy, IdlePolicyChange, Policy, Priority, Tenant};
 use crate::settings::Planning;
 use crate::state::State;
 
-/// Stands for the tenants of a priority class if all were removed, since an empty list would open it to everyone.
+/// Stands for the tenants of a priority class if all were removed, since an empty list could open it to everyone.
 const REMOVED_TENANTS: &str = "(removed)";
 
 impl State {
@@ -123,6 +123,8 @@ fn tenant(state: &State, tenant: &Tenant) -> SetTenant {
         counts.into_iter().map(|(id, count)| (state.gpu_type_name(id).to_owned(), count)).collect()
     };
     let default = Policy::default();
+    // There an omitted list stands for the unlisted users.
+    let is_secure_default = state.is_closed_by_default() && tenant.name == state.name_of_tenant(TenantId(0));
     SetTenant {
         name: tenant.name.clone(),
         create: false,
@@ -141,7 +143,7 @@ fn tenant(state: &State, tenant: &Tenant) -> SetTenant {
         max_pending_per_user,
         default_class: non_default(default_class),
         owners: non_default(owners),
-        members: non_default(members),
+        members: if is_secure_default { Some(members) } else { non_default(members) },
         start_within_ms: non_default(promise.within_ms),
         start_share_ppm: non_default(promise.share_ppm),
         budget_gpu_ms: budget_gpu_ms.map(Some),
@@ -155,8 +157,8 @@ fn tenant(state: &State, tenant: &Tenant) -> SetTenant {
 
 fn priority(state: &State, name: &str, class: &Priority) -> SetPriority {
     let Priority { value, tenants: ids, preempts, preemptible } = class.clone();
-    let live = ids.iter().filter_map(|id| state.tenants.get(id)).filter(|tenant| !tenant.removed);
-    let mut tenants: Vec<String> = live.map(|tenant| tenant.name.clone()).collect();
+    let live = ids.iter().filter(|id| state.tenants.get(id).is_none_or(|tenant| !tenant.removed));
+    let mut tenants: Vec<String> = live.filter_map(|id| state.listed_tenant_name(*id)).map(str::to_owned).collect();
     if tenants.is_empty() && !ids.is_empty() {
         tenants.push(REMOVED_TENANTS.to_owned());
     }

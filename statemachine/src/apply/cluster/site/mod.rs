@@ -8,6 +8,7 @@ mod export;
 use std::collections::{BTreeMap, BTreeSet};
 
 use vocabulary::Cause;
+use vocabulary::members::UNLISTED;
 use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, TENANTS};
 
 use super::{license, policy, tenant};
@@ -86,6 +87,9 @@ impl State {
             }
             if next.meta.level >= 6 {
                 defaults.uploads.raise();
+            }
+            if next.is_closed_by_default() {
+                defaults.restrict_users();
             }
             let set = export::complete_policy(&next, set, defaults);
             // A command cannot say "not set", which is what a file without the key means.
@@ -191,7 +195,11 @@ fn replace_tenant(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
         previous = std::mem::take(&mut tenant.policy);
         tenant.policy.first_shared_job = first_shared_job;
     });
-    let result = tenant::set(state, &SetTenant { create: false, ..set.clone() });
+    let mut set = SetTenant { create: false, ..set.clone() };
+    if id == TenantId(0) && state.is_closed_by_default() {
+        set.members.get_or_insert_with(|| vec![UNLISTED.to_owned()]);
+    }
+    let result = tenant::set(state, &set);
     if result.is_err() {
         state.tenants.update(&id, |tenant| tenant.policy = previous);
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use vocabulary::members::EVERYONE;
 use vocabulary::site::{PRIORITIES, TENANTS};
 
 use super::accounts::{Accounts, Association};
@@ -81,6 +82,8 @@ pub(super) fn translate(accounts: &Accounts, qos: &QosTable, cluster: &Cluster, 
         let mut table = json!({ "value": class.value });
         if !accounts.associations.iter().all(|it| class.admits(accounts, it.account)) {
             table["tenants"] = json!(accounts.topmost(&class.accounts));
+        } else if class.preempts {
+            table["tenants"] = json!([EVERYONE]);
         }
         for (key, _) in [("preempts", class.preempts), ("preemptible", class.preemptible)].iter().filter(|it| it.1) {
             table[key] = json!(true);
@@ -96,7 +99,7 @@ impl Class {
     }
 }
 
-/// Omits a QOS that no account may use, since a class without tenants is open to all.
+/// Omits a QOS that no account may use, since a class without tenants may be open to all.
 fn usable_classes<'a>(accounts: &'a Accounts, qos: &QosTable) -> Classes<'a> {
     let mut classes = Classes::new();
     for association in &accounts.associations {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use vocabulary::members::UNLISTED;
 use vocabulary::site::{ROLES, TENANTS};
 
 use super::accounts::{Account, Accounts, DEFAULT_TENANT, ROOT};
@@ -59,7 +60,6 @@ fn users<'a>(accounts: &Accounts<'a>) -> Vec<(usize, &'a Record)> {
     all.filter(|(_, user)| names::is_user_name(user.name())).collect()
 }
 
-/// A user must be a member of every tenant along the path, so a parent lists the members of its subtenants too.
 fn members(accounts: &Accounts, cluster: &Cluster, site: &mut Value) {
     for user in accounts.list.iter().flat_map(|account| &account.users).filter(|it| !names::is_user_name(it.name())) {
         for setting in &user.settings {
@@ -69,27 +69,18 @@ fn members(accounts: &Accounts, cluster: &Cluster, site: &mut Value) {
     let mut lists = vec![BTreeSet::new(); accounts.list.len()];
     for (account, user) in users(accounts) {
         user.head().translated("members of the tenant");
-        for above in accounts.ancestry(account) {
-            lists[above].insert(user.name());
-        }
+        lists[account].insert(user.name());
     }
     for (index, (account, mut members)) in accounts.list.iter().zip(lists).enumerate() {
         let lost = |note: &str| account.records.iter().for_each(|record| record.head().lost(note));
         if index == 0 && !cluster.enforces_associations() {
-            continue;
+            members.insert(UNLISTED);
         }
         if members.len() > MAX_MEMBERS {
-            lost(&format!("A tenant has at most {MAX_MEMBERS} members, so anyone can submit to it. Split it."));
-            continue;
-        }
-        // In Slurm, the user of a subaccount cannot submit to its parent, where the subaccount's limits do not apply.
-        if accounts.list.iter().any(|other| other.parent == Some(index)) {
-            let direct = account.users.iter().map(|user| user.name()).filter(|name| members.contains(name));
-            site[TENANTS][&account.tenant]["direct-members"] = json!(BTreeSet::from_iter(direct));
-        }
-        // An empty list would admit everyone.
-        if members.is_empty() {
-            members.insert(ROOT);
+            lost(&format!(
+                "A tenant has at most {MAX_MEMBERS} members, so it has none. Split it, or admit all with *."
+            ));
+            members.clear();
         }
         site[TENANTS][&account.tenant]["members"] = json!(members);
     }

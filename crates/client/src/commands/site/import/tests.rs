@@ -213,7 +213,10 @@ fn a_qos_that_the_import_opens_to_more_users_is_reported() {
 fn preemption_that_the_import_widens_is_reported() {
     let qos = "Name|Priority|Preempt\nlow|1|\nnormal|2|low\nhigh|3|normal";
     let (_, output) = import(&[("slurm.conf", "PreemptType=preempt/qos"), ("qos.txt", qos)]).unwrap();
-    assert_eq!(output["site"]["priorities"]["normal"], json!({ "value": 2, "preempts": true, "preemptible": true }));
+    assert_eq!(
+        output["site"]["priorities"]["normal"],
+        json!({ "value": 2, "tenants": ["*"], "preempts": true, "preemptible": true })
+    );
     assert_eq!(lost(&output), ["Preempt=normal"]);
 }
 
