@@ -46,6 +46,8 @@ pub struct PeerInfo {
     pub key: Option<[u8; 32]>,
     /// The caller's local account, as reported by the kernel. Used by secure clusters.
     pub account: Option<Account>,
+    /// Whether a job on this machine opened the connection: see [`crate::job_connection`].
+    pub in_job: bool,
 }
 
 /// Whether a connection comes from this machine, which reaches its own address from that same address.
@@ -59,6 +61,7 @@ pub struct Accepted {
     stream: Stream,
     via: Via,
     account: Option<Account>,
+    in_job: bool,
     key: Option<[u8; 32]>,
 }
 
@@ -76,7 +79,7 @@ impl Tls {
         }
         if first[0] != HANDSHAKE {
             let via = if is_same_host(&stream)? { Via::Plain } else { Via::Exposed };
-            return Ok(Accepted { stream: Stream::Plain(stream), via, account: None, key: None });
+            return Ok(Accepted { stream: Stream::Plain(stream), via, account: None, in_job: false, key: None });
         }
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let config = self.server(handshake.client_hello().server_name())?;
@@ -86,7 +89,7 @@ impl Tls {
             Via::Tls(certificate.and_then(certificate_verifier::role_of)),
             certificate.and_then(certificate_verifier::key_of),
         );
-        Ok(Accepted { stream: Stream::Tls(Box::new(stream)), via, account: None, key })
+        Ok(Accepted { stream: Stream::Tls(Box::new(stream)), via, account: None, in_job: false, key })
     }
 }
 
@@ -100,13 +103,13 @@ impl Accepted {
 
     /// A connection to an open cluster.
     pub fn plain(stream: TcpStream) -> Self {
-        Self { stream: Stream::Plain(stream), via: Via::Plain, account: None, key: None }
+        Self { stream: Stream::Plain(stream), via: Via::Plain, account: None, in_job: false, key: None }
     }
 
     /// Attaches the account that opened the connection, as [`crate::socket_owner::owner_of`] found it before the first
     /// read.
-    pub fn opened_by(self, account: Option<Account>) -> Self {
-        Self { account, ..self }
+    pub fn opened_by(self, account: Option<Account>, in_job: bool) -> Self {
+        Self { account, in_job, ..self }
     }
 }
 
@@ -118,7 +121,13 @@ impl Connected for Accepted {
             Stream::Plain(stream) => stream,
             Stream::Tls(stream) => stream.get_ref().0,
         };
-        PeerInfo { from: tcp.peer_addr().ok(), via: self.via, key: self.key, account: self.account.clone() }
+        PeerInfo {
+            from: tcp.peer_addr().ok(),
+            via: self.via,
+            key: self.key,
+            account: self.account.clone(),
+            in_job: self.in_job,
+        }
     }
 }
 

@@ -14,6 +14,7 @@ mod certificate_authority;
 mod certificate_verifier;
 mod error;
 mod invitation;
+pub mod job_connection;
 mod signed_pass;
 mod site_certificate;
 #[cfg(target_os = "linux")]

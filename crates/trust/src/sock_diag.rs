@@ -1,5 +1,5 @@
-//! Asks the kernel for listeners or the owner of a socket, as sock_diag(7) describes. That takes microseconds, where the
-//! time to read `/proc/net/tcp` grows with all sockets of the machine.
+//! Asks the kernel for listeners, or a socket's owner or cgroup, as sock_diag(7) describes. That takes microseconds, where
+//! the time to read `/proc/net/tcp` grows with all sockets of the machine.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -22,6 +22,8 @@ const PORT: usize = 4;
 const ADDRESS: usize = 8;
 const UID: usize = 64;
 const INODE: usize = 68;
+const ATTRIBUTES: usize = 72;
+const INET_DIAG_CGROUP_ID: u16 = 21;
 
 /// A socket's ownership, as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,16 +36,35 @@ pub enum Socket {
 
 /// Looks up the socket with these endpoints. Also `None` if the kernel lacks `tcp_diag` or a sandbox forbids the query.
 pub fn socket(local: SocketAddr, remote: SocketAddr) -> Option<Socket> {
+    let socket = describe_socket(local, remote)?;
+    let word = |at: usize| field(&socket, at).map(u32::from_ne_bytes);
+    let is_held = *socket.get(STATE)? == ESTABLISHED && word(INODE)? != 0;
+    Some(if is_held { Socket::Of(word(UID)?) } else { Socket::Unowned })
+}
+
+/// The ID of the cgroup (v2) in which the socket with these endpoints was created. Linux reports it since 5.8.
+pub fn cgroup_of(local: SocketAddr, remote: SocketAddr) -> Option<u64> {
+    let socket = describe_socket(local, remote)?;
+    if *socket.get(STATE)? == LISTEN {
+        return None;
+    }
+    // Each has its length and its type before its value.
+    let mut attributes = socket.get(ATTRIBUTES..)?;
+    while u16::from_ne_bytes(field(attributes, 2)?) != INET_DIAG_CGROUP_ID {
+        let length = usize::from(u16::from_ne_bytes(field(attributes, 0)?));
+        attributes = attributes.get(length.max(1).next_multiple_of(4)..)?;
+    }
+    field(attributes, 4).map(u64::from_ne_bytes)
+}
+
+/// An `inet_diag_msg` with its attributes. If no connection matches, the kernel describes the socket that listens at `local`.
+fn describe_socket(local: SocketAddr, remote: SocketAddr) -> Option<Vec<u8>> {
     let kernel = send(&request(local, remote, NLM_F_REQUEST, u32::MAX))?;
     // The kernel has answered when `send` returns. Other accounts may not write to sockets of this kind.
     let mut response = [0; 1_024];
     let (length, _) = rustix::net::recv(&kernel, &mut response[..], RecvFlags::DONTWAIT).ok()?;
     let (header, socket) = response[..length].split_at_checked(HEADER)?;
-    let word = |at: usize| field(socket, at).map(u32::from_ne_bytes);
-    // If no connection matches, the kernel returns the socket that listens at `local`.
-    let is_held = *socket.get(STATE)? == ESTABLISHED && word(INODE)? != 0;
-    let ownership = if is_held { Socket::Of(word(UID)?) } else { Socket::Unowned };
-    (header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then_some(ownership)
+    (header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then(|| socket.to_vec())
 }
 
 /// The address, uid and inode of each listening socket. `None` if the kernel gives no complete list.

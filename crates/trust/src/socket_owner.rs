@@ -120,7 +120,7 @@ pub fn current_account() -> Option<String> {
     Some(User::from_uid(Uid::effective()).ok()??.name)
 }
 
-fn plain(addr: SocketAddr) -> SocketAddr {
+pub(crate) fn plain(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 

@@ -17,12 +17,15 @@ use crate::state::Host;
 /// The check of every request at a replica's client port, before any dispatch.
 pub(crate) fn admit(host: &dyn Host, site: &Site, parts: &mut Parts) -> Result<(), Status> {
     server::admit(&mut parts.extensions)?;
+    if is_forwarded(&parts.headers) {
+        forget_account(parts);
+    }
     if is_native_grpc(parts) {
         return Ok(());
     }
     if is_probe(parts) {
         // Load balancers probe with any Host or none, and in plaintext. A probe has no identity to borrow.
-        parts.extensions.insert(PeerInfo { from: None, via: Via::Plain, key: None, account: None });
+        parts.extensions.insert(PeerInfo { from: None, via: Via::Plain, key: None, account: None, in_job: false });
         return Ok(());
     }
     check_site(host, site, parts)?;
@@ -30,14 +33,24 @@ pub(crate) fn admit(host: &dyn Host, site: &Site, parts: &mut Parts) -> Result<(
         return Err(error::refusal(reason::HTTP_REFUSED, "this cluster is open: gRPC from other hosts needs HTTP/2"));
     }
     if let Some(url) = &site.public_url {
-        // The socket may be the proxy's, whose account says nothing about the client.
-        if let Some(met) = parts.extensions.get_mut::<PeerInfo>() {
-            met.account = None;
-        }
+        forget_account(parts);
         parts.headers.remove(proto::client::CALLER);
         parts.extensions.insert(url.clone());
     }
     Ok(())
+}
+
+fn is_forwarded(headers: &HeaderMap) -> bool {
+    let is_from_proxy =
+        |name: &str| matches!(name, "forwarded" | "via" | "x-real-ip") || name.starts_with("x-forwarded-");
+    headers.keys().any(|name| is_from_proxy(name.as_str()))
+}
+
+/// The socket may be a proxy's, whose account says nothing about the client.
+fn forget_account(parts: &mut Parts) {
+    if let Some(met) = parts.extensions.get_mut::<PeerInfo>() {
+        met.account = None;
+    }
 }
 
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
@@ -183,7 +196,7 @@ mod tests {
             request.headers_mut().insert(*name, value.parse().expect("plain ASCII"));
         }
         let from = Some((from.parse::<IpAddr>().expect("an address"), 40_000).into());
-        request.extensions_mut().insert(PeerInfo { from, via: Via::Plain, key: None, account: None });
+        request.extensions_mut().insert(PeerInfo { from, via: Via::Plain, key: None, account: None, in_job: false });
         request.into_parts().0
     }
 

@@ -159,10 +159,11 @@ impl Acceptor {
             owner.account().await
         };
         let authenticate = async {
+            let in_job = trust::job_connection::is_from_job(&stream, owner).await;
             // A directory service on another machine may not respond.
             let account = tokio::time::timeout(HANDSHAKE_TIMEOUT, lookup).await.unwrap_or_default();
             let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
-            Ok(stream.opened_by(account))
+            Ok(stream.opened_by(account, in_job))
         };
         let accepted = tokio::select! {
             accepted = authenticate => accepted,

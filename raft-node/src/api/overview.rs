@@ -124,7 +124,7 @@ impl Api {
     }
 
     fn overview(&self, state: &State, outlook: &Arc<Forecast>) -> v1::Overview {
-        let stranger = Person { name: String::new(), role: Role::None, by: AuthMethod::Account };
+        let stranger = Person { name: String::new(), role: Role::None, by: AuthMethod::Account, in_job: false };
         let list = ListQuery { state, reader: Some(&stranger), filter: Default::default(), ended: false, brief: true };
         let [running, waiting] = self.heads(&list, MAX_LISTED_JOBS, outlook);
         let now = point(state);

@@ -20,6 +20,8 @@ pub struct Person {
     /// The effective role: the lower of the user's role and the credential's.
     pub role: Role,
     pub by: AuthMethod,
+    /// The call comes from a job: it has the job's pass, or the job runs on the replica's host.
+    pub in_job: bool,
 }
 
 impl Person {
@@ -89,6 +91,8 @@ pub(crate) struct PresentedCredentials {
     pub(crate) pass: Option<Result<Pass, &'static str>>,
     /// Whether the presented join token is correct; `None` if none was sent.
     pub(crate) join_token: Option<bool>,
+    /// Whether a job on the replica's host opened the connection.
+    pub(crate) in_job: bool,
 }
 
 impl PresentedCredentials {
@@ -96,14 +100,20 @@ impl PresentedCredentials {
     /// original client.
     pub(crate) fn from_request(peer: Option<&PeerInfo>, headers: &HeaderMap) -> Self {
         let machine = machine(peer);
-        let (machine, key, account) = match headers.get(PROVEN).filter(|_| machine == Some(trust::Role::Replica)) {
-            Some(header) => parse_forwarded_identity(header),
-            None => (machine, peer.and_then(|peer| peer.key), peer.and_then(|peer| peer.account.clone())),
+        let connection = match headers.get(PROVEN) {
+            Some(header) if machine == Some(trust::Role::Replica) => parse_forwarded_identity(header),
+            _ => Self {
+                machine,
+                key: peer.and_then(|peer| peer.key),
+                account: peer.and_then(|peer| peer.account.clone()),
+                in_job: peer.is_some_and(|peer| peer.in_job),
+                ..Self::default()
+            },
         };
         let token = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token = token.and_then(|value| value.split_once(' ')).filter(|(way, _)| way.eq_ignore_ascii_case("bearer"));
         let bearer = token.map(|(_, token)| Self::of_token(token.trim())).unwrap_or_default();
-        Self { machine, key, account, ..bearer }
+        Self { token: bearer.token, pass: bearer.pass, ..connection }
     }
 
     /// Credentials that consist only of a bearer token.
@@ -112,11 +122,20 @@ impl PresentedCredentials {
         Self { token: Some(token.into()), pass: Pass::read(token), ..Self::default() }
     }
 
-    /// Identifies the user. A token takes precedence over the local account, so that a script can run with fewer rights
-    /// than its owner. The join token overrides both: clients send it only with requests that need it.
+    /// Identifies the user. A job has at most the user role, whichever credential it presents.
     pub(crate) fn authenticate(&self, state: &State, now_ms: u64) -> Result<Person, Status> {
+        let person = self.identify_user(state, now_ms)?;
+        if self.in_job {
+            return Ok(Person { role: person.role.min(Role::User), in_job: true, ..person });
+        }
+        Ok(person)
+    }
+
+    /// A token takes precedence over the local account, so that a script can run with fewer rights
+    /// than its owner. The join token overrides both: clients send it only with requests that need it.
+    fn identify_user(&self, state: &State, now_ms: u64) -> Result<Person, Status> {
         if self.join_token == Some(true) || self.machine == Some(trust::Role::Replica) {
-            return Ok(Person { name: ROOT.to_owned(), role: Role::Admin, by: AuthMethod::Key });
+            return Ok(Person { name: ROOT.to_owned(), role: Role::Admin, by: AuthMethod::Key, in_job: false });
         }
         let login = |what: String| error::refusal(reason::LOGIN_NEEDED, what);
         if let Some(pass) = &self.pass {
@@ -140,12 +159,17 @@ impl PresentedCredentials {
                 return Err(login(format!("the token {name:?} expired {ago} ago; it belonged to {user}")));
             }
             let role = known.role.min(state.role_of(&known.user));
-            return Ok(Person { name: known.user.clone(), role, by: AuthMethod::Token(name.to_owned(), known.secret) });
+            return Ok(Person {
+                name: known.user.clone(),
+                role,
+                by: AuthMethod::Token(name.to_owned(), known.secret),
+                in_job: false,
+            });
         }
         let Some(Account { name, is_system }) = self.account.as_ref().filter(|_| self.machine.is_none()) else {
             return Err(login(
-                "the request has no token; local accounts are accepted only on a replica's host, and not over \
-                 HTTP with --public-url"
+                "the request has no token; local accounts are accepted only on a replica's host, and not \
+                 through a proxy or over HTTP with --public-url"
                     .to_owned(),
             ));
         };
@@ -155,7 +179,7 @@ impl PresentedCredentials {
                 format!("{name} is a system account, which has no role unless an admin, such as {admin}, gives it one");
             return Err(login(what));
         }
-        Ok(Person { name: name.to_string(), role: state.role_of(name), by: AuthMethod::Account })
+        Ok(Person { name: name.to_string(), role: state.role_of(name), by: AuthMethod::Account, in_job: false })
     }
 }
 
@@ -167,32 +191,37 @@ pub(crate) fn machine(peer: Option<&PeerInfo>) -> Option<trust::Role> {
     }
 }
 
-/// Encodes a client's certificate or account as a header for a forwarded request. Tokens have their own headers.
+/// Encodes what a client's connection proved as a header for a forwarded request. Tokens have their own headers.
 pub(crate) fn forwarded_identity(peer: Option<&PeerInfo>) -> HeaderValue {
+    let job = if peer.is_some_and(|peer| peer.in_job) { JOB } else { "" };
     if let Some(machine) = machine(peer) {
         let key = peer.and_then(|peer| peer.key).map(hex::encode).unwrap_or_default();
-        return HeaderValue::try_from(format!("{} {key}", machine.name())).expect("plain ASCII");
+        return HeaderValue::try_from(format!("{job}{} {key}", machine.name())).expect("plain ASCII");
     }
     let account = peer.and_then(|peer| peer.account.as_ref());
     let header = account.and_then(|Account { name, is_system }| {
         let kind = if *is_system { SYSTEM } else { ACCOUNT };
         // Account names may contain non-ASCII characters.
-        HeaderValue::from_bytes(format!("{kind}{name}").as_bytes()).ok()
+        HeaderValue::from_bytes(format!("{job}{kind}{name}").as_bytes()).ok()
     });
-    header.unwrap_or(HeaderValue::from_static("none"))
+    header.unwrap_or_else(|| HeaderValue::try_from(format!("{job}none")).expect("plain ASCII"))
 }
 
+/// It comes first, so that a leader that does not know it finds no account.
+const JOB: &str = "job ";
 const ACCOUNT: &str = "account ";
 const SYSTEM: &str = "system ";
 
-fn parse_forwarded_identity(header: &HeaderValue) -> (Option<trust::Role>, Option<[u8; 32]>, Option<Account>) {
+fn parse_forwarded_identity(header: &HeaderValue) -> PresentedCredentials {
     let header = std::str::from_utf8(header.as_bytes()).unwrap_or_default();
+    let origin = PresentedCredentials { in_job: header.starts_with(JOB), ..PresentedCredentials::default() };
+    let header = header.strip_prefix(JOB).unwrap_or(header);
     let (first, rest) = header.split_once(' ').unwrap_or((header, ""));
     if let Some(machine) = trust::Role::ALL.into_iter().find(|role| first == role.name()) {
-        return (Some(machine), hex::FromHex::from_hex(rest).ok(), None);
+        return PresentedCredentials { machine: Some(machine), key: hex::FromHex::from_hex(rest).ok(), ..origin };
     }
     let of = |kind: &str, is_system| Some(Account { name: header.strip_prefix(kind)?.into(), is_system });
-    (None, None, of(ACCOUNT, false).or_else(|| of(SYSTEM, true)))
+    PresentedCredentials { account: of(ACCOUNT, false).or_else(|| of(SYSTEM, true)), ..origin }
 }
 
 /// Identifies the user that a pass represents.
@@ -225,7 +254,8 @@ fn authenticate_pass(pass: &Pass, state: &State, now_ms: u64) -> Result<Person, 
             (name.as_str(), AuthMethod::Login(machine.to_owned(), pass.key))
         }
     };
-    Ok(Person { name: name.to_owned(), role: state.role_of(name).min(Role::User), by })
+    let in_job = matches!(pass.holder, Holder::Attempt(_));
+    Ok(Person { name: name.to_owned(), role: state.role_of(name).min(Role::User), by, in_job })
 }
 
 /// The job of an attempt that runs on this machine, and the job's user.

@@ -50,7 +50,7 @@ mod tests {
         let bodies = [Command::SetPerson { name: "alice".into(), role: Role::User }, Command::CreateToken(token)];
         let cmds = bodies.map(|body| Cmd { request: None, actor: "root".into(), body }).into();
         state.apply(&Entry { level: LEVEL, clock_ms: 1, wall_ms: 1, salt: 9, cmds }).expect("a known level");
-        let grant = |by, role| Person { name: "alice".into(), role, by }.grant(role);
+        let grant = |by, role| Person { name: "alice".into(), role, by, in_job: false }.grant(role);
         let by_token = |hash| grant(AuthMethod::Token("t".into(), [hash; 32]), Role::User);
         for (grant, now_ms, expected) in [
             (grant(AuthMethod::Account, Role::User), 2, false),

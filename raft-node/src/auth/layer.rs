@@ -265,7 +265,7 @@ mod tests {
         ] {
             let mut request = Request::new(Body::empty());
             *request.uri_mut() = Rpc::PeerVote.path().parse().expect("a path");
-            request.extensions_mut().insert(PeerInfo { from: None, via, key: None, account: None });
+            request.extensions_mut().insert(PeerInfo { from: None, via, key: None, account: None, in_job: false });
             for (key, value) in headers {
                 request.headers_mut().insert(key, value.parse().expect("plain ASCII"));
             }

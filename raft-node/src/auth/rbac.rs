@@ -22,6 +22,10 @@ pub(crate) fn authorize(
     now_ms: u64,
 ) -> Result<Option<Person>, Status> {
     let needed = match rpc.rule().caller {
+        // A machine's certificate has more rights than a user.
+        _ if credentials.in_job && matches!(rpc, Rpc::InvitationsAccept | Rpc::InvitationsAcceptLogin) => {
+            return Err(error::refusal(reason::ROLE_NEEDED, "a job cannot add a machine to the cluster"));
+        }
         Caller::Anyone => return Ok(None),
         // `api::jobs::checkpoints` decides, since it depends on the attempt.
         Caller::Attempt => return Ok(credentials.authenticate(state, now_ms).ok()),
@@ -50,9 +54,10 @@ pub(crate) fn authorize(
         return Ok(Some(person));
     }
     let is = if person.role == Role::None { "without a role here".to_owned() } else { with_article(person.role) };
-    let hint = match state.role_of(&person.name) >= needed {
-        true => person.by.full_role_hint().to_owned(),
-        false => format!("and {} can make you one", an_admin(state)),
+    let hint = if state.role_of(&person.name) >= needed {
+        person.full_role_hint().to_owned()
+    } else {
+        format!("and {} can make you one", an_admin(state))
     };
     Err(error::refusal(
         reason::ROLE_NEEDED,
@@ -72,6 +77,7 @@ fn is_open_to_guests(rpc: Rpc) -> bool {
 
 fn join_token(credentials: &PresentedCredentials) -> Result<(), Status> {
     let what = match credentials.join_token {
+        Some(true) if credentials.in_job => "a job cannot use the join token",
         Some(true) => return Ok(()),
         Some(false) => "the join token is not this cluster's",
         None => "no join token was sent",
@@ -79,13 +85,15 @@ fn join_token(credentials: &PresentedCredentials) -> Result<(), Status> {
     Err(error::refusal(reason::JOIN_TOKEN_REFUSED, what))
 }
 
-impl AuthMethod {
+impl Person {
     /// Explains how a user whose credential limits their role can get the full role.
     fn full_role_hint(&self) -> &'static str {
-        match self {
-            AuthMethod::Job(..) | AuthMethod::Guest(..) => "which you are outside of your jobs",
-            AuthMethod::Login(..) => "which you are with a token from ares login",
-            AuthMethod::Account | AuthMethod::Token(..) | AuthMethod::Key => "which you are without this token",
+        if self.in_job {
+            "which you are outside of your jobs"
+        } else if matches!(self.by, AuthMethod::Login(..)) {
+            "which you are with a token from ares login"
+        } else {
+            "which you are without this token"
         }
     }
 }
@@ -223,6 +231,9 @@ mod tests {
             (machine(trust::Role::Replica), ["", "", "", "", "", ""]),
             (secret(true), ["", "", "", "", "", ""]),
             (PresentedCredentials { join_token: Some(true), ..stranger() }, ["", "", "", "", "", ""]),
+            (PresentedCredentials { in_job: true, ..account("root") }, ["", "", "", role, role, join]),
+            (PresentedCredentials { in_job: true, ..by_token() }, ["", "", role, role, role, join]),
+            (PresentedCredentials { in_job: true, ..secret(true) }, ["", "", "", role, role, join]),
             (secret(false), ["", login, login, login, join, join]),
         ] {
             let judged =
@@ -242,11 +253,13 @@ mod tests {
 
     #[test]
     fn a_forwarded_caller_identity_is_trusted_only_from_replicas() {
-        let peer = |via, account| PeerInfo { from: None, via, key: None, account };
+        let peer = |via, account| PeerInfo { from: None, via, key: None, account, in_job: false };
         let alice = Some(Account { name: "alice".into(), is_system: false });
         let ares = Some(Account { name: "ares-müller".into(), is_system: true });
         let replica = peer(Via::Tls(Some(trust::Role::Replica)), None);
         for (client, machine, account) in [
+            (PeerInfo { in_job: true, ..peer(Via::Plain, alice.clone()) }, None, alice.clone()),
+            (PeerInfo { in_job: true, ..peer(Via::Plain, None) }, None, None),
             (peer(Via::Plain, alice.clone()), None, alice),
             (peer(Via::Tls(None), ares.clone()), None, ares),
             (
@@ -260,8 +273,8 @@ mod tests {
                 [(PROVEN.parse().expect("a name"), forwarded_identity(Some(&client)))].into_iter().collect();
             let credentials = PresentedCredentials::from_request(Some(&replica), &headers);
             assert_eq!(
-                (credentials.machine, credentials.key, &credentials.account),
-                (machine, client.key, &account),
+                (credentials.machine, credentials.key, &credentials.account, credentials.in_job),
+                (machine, client.key, &account, client.in_job),
                 "{client:?}"
             );
             // The header is trusted only from replicas.

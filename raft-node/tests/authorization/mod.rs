@@ -1,6 +1,7 @@
 //! Every RPC and route, with every kind of credential, on the caller's own objects and on another user's.
 
 mod fixture;
+mod origins;
 mod services;
 mod table;
 
@@ -138,8 +139,15 @@ fn reason<T>(response: Result<T, Status>) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_rpc_is_authorized_by_the_credential() {
-    let (site, mut wrong) = (Site::start().await, Vec::new());
-    for caller in Caller::all(&site) {
+    let site = Site::start().await;
+    let wrong = misjudged_rpcs(&site).await;
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    site.running.stop().await;
+}
+
+async fn misjudged_rpcs(site: &Site) -> Vec<String> {
+    let mut wrong = Vec::new();
+    for caller in Caller::all(site) {
         let Credential { kind, name, role, .. } = caller.credential;
         for rpc in Rpc::ALL.iter().copied() {
             let (access, response) = (table::of_rpc(rpc), caller.call(rpc).await.map(drop));
@@ -153,8 +161,7 @@ async fn every_rpc_is_authorized_by_the_credential() {
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    site.running.stop().await;
+    wrong
 }
 
 async fn http(site: &Site, request: &str, header: &str, body: &str) -> TcpStream {
@@ -168,8 +175,16 @@ async fn http(site: &Site, request: &str, header: &str, body: &str) -> TcpStream
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_route_is_authorized_by_the_credential() {
-    let (site, mut wrong, mut text) = (Site::start().await, Vec::new(), String::new());
-    http(&site, "GET /openapi.json", "", "").await.read_to_string(&mut text).await.unwrap();
+    let site = Site::start().await;
+    let wrong = misjudged_routes(&site).await;
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    site.running.stop().await;
+}
+
+async fn misjudged_routes(site: &Site) -> Vec<String> {
+    let mut wrong = Vec::new();
+    let mut text = String::new();
+    http(site, "GET /openapi.json", "", "").await.read_to_string(&mut text).await.unwrap();
     let document: serde_json::Value = serde_json::from_str(text.split_once("\r\n\r\n").unwrap().1).unwrap();
     let paths = document["paths"].as_object().unwrap();
     let routes = paths.iter().flat_map(|(path, it)| it.as_object().unwrap().keys().map(move |method| (method, path)));
@@ -186,15 +201,14 @@ async fn every_route_is_authorized_by_the_credential() {
             if path.starts_with("/v1/services/") {
                 site.service().await;
             }
-            let (mut response, mut line) = (http(&site, &request, &header, body).await, *b"HTTP/1.1 000");
+            let (mut response, mut line) = (http(site, &request, &header, body).await, *b"HTTP/1.1 000");
             tokio::time::timeout(TIMEOUT, response.read_exact(&mut line)).await.unwrap().unwrap();
             if (line.ends_with(b"401") || line.ends_with(b"403")) == allows(access, credential) {
                 wrong.push(format!("{request} by {kind:?} of {name:?} as {role:?}: {}", line.escape_ascii()));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    site.running.stop().await;
+    wrong
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

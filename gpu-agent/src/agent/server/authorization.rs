@@ -61,7 +61,8 @@ impl Authorizer {
         }
         let user = user()?;
         let account = caller.and_then(|caller| caller.account.as_ref()).map(|account| &*account.name);
-        if account.is_some_and(|account| account == user || account == ROOT) {
+        let in_job = caller.is_some_and(|caller| caller.in_job);
+        if account.is_some_and(|account| account == user || account == ROOT && !in_job) {
             return Ok(Duration::MAX);
         }
         let caller = account.map_or_else(
@@ -133,7 +134,7 @@ mod tests {
 
     fn by(account: &str) -> PeerInfo {
         let account = Account { name: account.into(), is_system: false };
-        PeerInfo { from: None, via: Via::Plain, key: None, account: Some(account) }
+        PeerInfo { from: None, via: Via::Plain, key: None, account: Some(account), in_job: false }
     }
 
     /// The reason of a refusal; empty: there is none.
@@ -201,6 +202,7 @@ mod tests {
         for (caller, refused) in [
             (None, not_owner),
             (Some(PeerInfo { account: None, ..by("") }), not_owner),
+            (Some(PeerInfo { in_job: true, ..by(ROOT) }), not_owner),
             (Some(by("bob")), not_owner),
             (Some(by("alice")), ""),
             (Some(by("root")), ""),

@@ -144,7 +144,7 @@ mod tests {
             let mut request = Request::new(());
             request.metadata_mut().insert(CALLER, "10.77.0.9".parse().expect("plain ASCII"));
             let from = from.map(|from| (from, 7401).into());
-            request.extensions_mut().insert(PeerInfo { from, via, key: None, account });
+            request.extensions_mut().insert(PeerInfo { from, via, key: None, account, in_job: false });
             Author::from_request(&request).to_string()
         };
         for via in [Via::Plain, Via::Tls(Some(Role::Replica))] {

@@ -128,7 +128,12 @@ impl v1::partners_server::Partners for Api {
         let v1::ListJobsRequest { limit, page, filter, brief, .. } = request.list.unwrap_or_default();
         let read = v1::ReadMode::Stale as i32;
         let mut list = Request::new(v1::ListJobsRequest { read, limit, page, filter, brief, ..Default::default() });
-        list.extensions_mut().insert(Person { name: actor(&link.name), role: Role::None, by: AuthMethod::Account });
+        list.extensions_mut().insert(Person {
+            name: actor(&link.name),
+            role: Role::None,
+            by: AuthMethod::Account,
+            in_job: false,
+        });
         let mut reply = self.list_jobs(list).await?;
         // The caller chooses the page, and may name one in the history.
         reply.get_mut().jobs.retain(|job| job.result.is_none());

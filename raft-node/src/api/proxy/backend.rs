@@ -124,7 +124,7 @@ impl Backend for ClusterBackend {
     }
 
     async fn explain(&self, service: &str) -> Refusal {
-        let stranger = Person { name: String::new(), role: Role::Viewer, by: AuthMethod::Account };
+        let stranger = Person { name: String::new(), role: Role::Viewer, by: AuthMethod::Account, in_job: false };
         let reader = self.api.replica.is_secure().then_some(stranger);
         match self.api.why_service(self.api.state_now(), reader, service).await {
             Ok(why) => Refusal::unavailable(&why.code, format!("{service} has no ready instance: {}", why.reason)),

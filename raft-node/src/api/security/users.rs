@@ -27,8 +27,11 @@ fn person<T>(request: &Request<T>) -> Result<Person, Status> {
     request.extensions().get::<Person>().cloned().ok_or_else(open)
 }
 
-/// Keeps non-admin tokens and passes from managing tokens, so that a leaked one cannot create its own successors.
+/// Keeps jobs, passes and non-admin tokens from managing tokens, so that a leaked one cannot create its own successors.
 fn check_tokens_maker(person: &Person) -> Result<(), Status> {
+    if person.in_job {
+        return Err(error::refusal(reason::ROLE_NEEDED, format!("you are {person}: a job cannot manage tokens")));
+    }
     if !matches!(person.by, AuthMethod::Account | AuthMethod::Key) && person.role < Role::Admin {
         let what = format!(
             "you are {person}: only an admin's token can manage tokens. To use your local account instead, run \
