@@ -215,6 +215,9 @@ pub struct Limits {
     /// The cgroup (v2) in which the rank can be frozen. Unless it is one of the rank's own, the first freeze creates it.
     #[serde(default)]
     pub freezer: Option<PathBuf>,
+    /// Whether the rank must start in `freezer`, by which a replica on this host recognises its connections.
+    #[serde(default)]
+    pub is_marked: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,7 +32,9 @@ pub(super) struct Freezer {
 impl Freezer {
     /// `held`: the rank's resource cgroups.
     pub fn new(spec: &Spec, held: &[Group]) -> Self {
-        let holds_rank = matches!(spec.containment, Containment::Cgroup(_)) || held.iter().any(|group| group.is_v2);
+        let holds_rank = spec.limits.is_marked
+            || matches!(spec.containment, Containment::Cgroup(_))
+            || held.iter().any(|group| group.is_v2);
         Self { group: spec.limits.freezer.clone(), holds_rank, is_frozen: false }
     }
 

@@ -594,6 +594,15 @@ impl NodeSetup {
         settings::check_private_tmp(options, matches!(containment, Containment::PidNamespace { .. }))?;
         let mut enforced = CgroupSupport::probe(&of_groups, base, &hardware, !devices.facts().is_empty());
         enforced.limits_shares = options.limit_memory;
+        if options.ca.is_some()
+            && let Err(why) = enforced.mark_ranks()
+            && nix::unistd::geteuid().is_root()
+        {
+            tracing::warn!(
+                why,
+                "jobs get no cgroup, so a replica on this host may not tell them from their users' shells"
+            );
+        }
         Ok(Self { name, hardware, devices, backend, accounts, no_jobs, containment, enforced })
     }
 

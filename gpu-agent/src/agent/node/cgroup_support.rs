@@ -53,6 +53,8 @@ pub struct CgroupSupport {
     devices: Option<ParentCgroup>,
     /// From [`base_v2`].
     v2: Option<PathBuf>,
+    /// See [`Self::mark_ranks`].
+    marks_ranks: bool,
     /// Whether ranks are at least pinned by CPU affinity, which they can override.
     binds: bool,
     files: BTreeMap<String, GpuFiles>,
@@ -87,12 +89,23 @@ impl CgroupSupport {
             cores: if cpus.is_empty() { None } else { base(Resource::Cores, "cpuset") },
             devices: if hardware.simulated && !has_devices { None } else { base(Resource::Devices, "devices") },
             v2: v2.clone(),
+            marks_ranks: false,
             binds: !cpus.is_empty(),
             files: hardware.files.clone(),
             is_amd: !hardware.rocr.is_empty(),
             is_simulated: hardware.simulated,
             limits_shares: false,
         }
+    }
+
+    /// Has each rank start in its cgroup of v2, even if that limits nothing: see [`trust::job_connection`].
+    pub fn mark_ranks(&mut self) -> Result<(), String> {
+        let base = self.v2.as_ref().ok_or("cgroup v2 is not mounted")?;
+        let probe = base.join(format!("{}-probe", self.name));
+        let entered = cgroups::create(&probe).map_err(|error| error.to_string()).and_then(|()| enter(&probe));
+        cgroups::remove(&probe);
+        self.marks_ranks = entered.is_ok();
+        entered
     }
 
     /// The enforcement mechanism for each resource, as the registration names it.
@@ -132,6 +145,7 @@ impl CgroupSupport {
             must_close: numbered && !lease.gpu_uuids.is_empty() && !devices.is_empty(),
             devices,
             groups: all.into_iter().filter_map(group).collect(),
+            is_marked: self.marks_ranks,
             freezer: match containment {
                 Containment::Cgroup(path) => Some(path.clone()),
                 _ => self.v2.as_ref().map(|dir| dir.join(&name)),
@@ -244,6 +258,13 @@ mod tests {
             files: [("GPU-a".to_owned(), GpuFiles::default())].into(),
             ..CgroupSupport::default()
         }
+    }
+
+    #[test]
+    fn a_replica_recognises_the_cgroup_of_a_rank() {
+        let support = CgroupSupport { v2: Some("/u".into()), ..enforced() };
+        let cgroup = support.limits(&v1::DesiredLease::default(), 2, &Containment::Weak, false).freezer.unwrap();
+        assert!(trust::job_connection::is_rank_cgroup(cgroup.file_name().unwrap().to_str().unwrap()));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use nix::unistd::{Gid, Pid, Uid, geteuid, getppid, setgid, setgroups, setuid};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 use super::enter_container::Container;
-use super::{cgroup_limits, containment, keyring, process_marker};
+use super::{cgroup_limits, cgroups, containment, keyring, process_marker};
 use crate::ipc::record::{Containment, Group, Spec};
 use crate::sys::{core_dumps, descriptors, oom};
 
@@ -50,7 +50,7 @@ pub struct Confinement<'a> {
 impl<'a> Confinement<'a> {
     /// `held`: the rank's resource cgroups.
     pub fn new(spec: &'a Spec, held: &[Group], shim: Pid) -> io::Result<Self> {
-        let (cgroup, limits) = (open_cgroup(&spec.containment)?, cgroup_limits::files_to_enter(held));
+        let (cgroup, limits) = (open_cgroup(spec)?, cgroup_limits::files_to_enter(held));
         Ok(Self { spec, shim, cgroup, limits, cpus: cpu_set(&spec.cpus), groups: groups(spec) })
     }
 
@@ -111,11 +111,17 @@ fn clear_inheritable_capabilities() -> rustix::io::Result<()> {
     set_capabilities(None, CapabilitySets { inheritable: CapabilitySet::empty(), ..own })
 }
 
-fn open_cgroup(containment: &Containment) -> io::Result<Option<File>> {
-    match containment {
-        Containment::Cgroup(path) => OpenOptions::new().write(true).open(path.join("cgroup.procs")).map(Some),
-        _ => Ok(None),
-    }
+/// Opens the cgroup (v2) outside of which the rank must not run.
+fn open_cgroup(spec: &Spec) -> io::Result<Option<File>> {
+    let path = match (&spec.containment, &spec.limits.freezer) {
+        (Containment::Cgroup(path), _) => path,
+        (_, Some(path)) if spec.limits.is_marked => {
+            cgroups::create(path)?;
+            path
+        }
+        _ => return Ok(None),
+    };
+    OpenOptions::new().write(true).open(path.join("cgroup.procs")).map(Some)
 }
 
 fn cpu_set(cpus: &[u32]) -> Option<CpuSet> {
