@@ -26,6 +26,7 @@ fetch_packages() {
   command -v mksquashfs >/dev/null || install+=(squashfs-tools)
   command -v skopeo >/dev/null || install+=(skopeo)
   command -v ip >/dev/null || install+=(iproute2)
+  command -v nft >/dev/null || install+=(nftables)
   command -v ssh >/dev/null || install+=(openssh-client)
   command -v sshd >/dev/null || unpack+=(openssh-server openssh-sftp-server)
   command -v haproxy >/dev/null || unpack+=(haproxy)

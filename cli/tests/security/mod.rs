@@ -4,6 +4,7 @@ pub mod accounts;
 mod audit;
 pub mod authentication;
 mod clock_skew;
+mod job_ports;
 mod job_role;
 mod key_rotation;
 mod operators;

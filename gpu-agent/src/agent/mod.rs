@@ -10,6 +10,7 @@ pub mod files;
 pub mod health;
 pub mod launch;
 pub mod node;
+pub mod port_guard;
 mod recovery;
 pub mod server;
 pub mod settings;

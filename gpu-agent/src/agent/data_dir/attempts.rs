@@ -7,7 +7,7 @@
 //! Only the agent can change these directories, but for `work`, `private/tmp` and all below them: there a job may put links anywhere.
 //! No account but the job's can enter its attempt's directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown, fchown};
@@ -105,6 +105,9 @@ pub struct AttemptRecord {
     pub syncs_results: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<ServerRecord>,
+    /// The ports that `ares forward` has reached, if the node guards ports.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub forwarded_ports: BTreeSet<u16>,
     /// Only in records of earlier releases: the job sees its work directory at `job_runtime::work_mount::OLD_PATH`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub mounts_work: bool,
@@ -123,6 +126,9 @@ pub struct AttemptRecord {
 pub struct ServerRecord {
     pub port: u16,
     pub path: String,
+    /// Whether the node's firewall closes the port to other hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_other_hosts: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -510,6 +516,7 @@ impl AttemptRecord {
             credentials: None,
             syncs_results: true,
             server: None,
+            forwarded_ports: BTreeSet::new(),
             mounts_work: false,
             seen_work: None,
             run: String::new(),

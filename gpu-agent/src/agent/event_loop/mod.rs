@@ -52,6 +52,7 @@ use super::launch::rendezvous::UnreachablePeer;
 use super::launch::shims::Shims;
 use super::launch::zygote_client::Zygote;
 use super::node::privileges;
+use super::port_guard::PortGuard;
 use super::server::authorization::ClusterTime;
 use super::server::live_usage::UsageMeter;
 use super::server::logs::NodeServer;
@@ -230,6 +231,7 @@ struct Agent {
     checkpoints: CheckpointRelay,
     history: History,
     ports: Arc<Mutex<Ports>>,
+    port_guard: PortGuard,
     orders: blocking::Sender<LauncherRequest>,
     senders: Senders,
     inbox: Inbox,

@@ -65,6 +65,7 @@ use crate::agent::node::custom_devices::Devices;
 use crate::agent::node::hardware::{self, Hardware, Vendor};
 use crate::agent::node::known_gpus::KnownGpus;
 use crate::agent::node::{privileges, systemd_settings};
+use crate::agent::port_guard::PortGuard;
 use crate::agent::recovery::reattach::{ReattachContext, attach_all, repair_fence, retry_until_resolved};
 use crate::agent::recovery::{exit_journals, foreign_namespace};
 use crate::agent::server::authorization::{Authorizer, ClusterTime};
@@ -165,7 +166,13 @@ impl Agent {
         let access = DirAccess::new(attempts.clone(), &machine.accounts);
         let meter = UsageMeter::new(attempts.clone());
         let activity = ActivityMonitor::new(attempts.clone());
-        let logs = (attempts.clone(), needs.clone(), meter.clone(), activity.clone());
+        let port_guard = if machine.accounts.isolates_users() && nix::unistd::geteuid().is_root() {
+            let name = format!("ares-{}", hex::encode(identity.machine));
+            PortGuard::open(&name, attempts.clone(), fence.content.live.keys().copied())
+        } else {
+            PortGuard::default()
+        };
+        let logs = (attempts.clone(), needs.clone(), meter.clone(), activity.clone(), port_guard.clone());
         let (address, time, server) = serve_logs(&options, &identity, logs, cluster.clone(), tls.clone()).await?;
         let facts = machine.facts(&options, &identity, address.port());
         let namespace = machine.namespace();
@@ -247,6 +254,7 @@ impl Agent {
             checkpoints,
             history,
             ports: Arc::new(Mutex::new(Ports::new(options.ports.clone()))),
+            port_guard,
             orders,
             senders,
             inbox,
@@ -386,6 +394,7 @@ impl Agent {
             checkpoints: self.checkpoints.clone(),
             cpus,
             ports: self.ports.clone(),
+            port_guard: self.port_guard.clone(),
             events: self.senders.events.clone(),
             runtime: self.lane.handle.clone(),
             ports_of,
@@ -444,6 +453,7 @@ impl Agent {
             lane.spawn(self.accounts.clone().watch(self.senders.events.clone())),
             lane.spawn(self.needs.clone().watch(self.senders.events.clone())),
             lane.spawn(self.access.clone().watch()),
+            lane.spawn(self.port_guard.clone().watch()),
             lane.spawn(self.meter.clone().watch()),
             lane.spawn(self.meter.history.clone().run()),
             lane.spawn(self.containers.clone().watch()),
@@ -724,7 +734,7 @@ fn in_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> Result
 async fn serve_logs(
     options: &Options,
     identity: &Identity,
-    (attempts, needs, meter, activity): (Attempts, Preflight, UsageMeter, ActivityMonitor),
+    (attempts, needs, meter, activity, port_guard): (Attempts, Preflight, UsageMeter, ActivityMonitor, PortGuard),
     cluster: Arc<Mutex<String>>,
     tls: Option<Tls>,
 ) -> Result<(SocketAddr, ClusterTime, NodeServer), Error> {
@@ -747,7 +757,7 @@ async fn serve_logs(
     let readers = Authorizer { tls, time: time.clone() };
     let pollers = Quota::new(logs::MAX_POLLERS);
     let (cluster, drain) = (Box::new(cluster), Drain::default());
-    let logs = NodeService { attempts, cluster, identity, readers, needs, meter, pollers, activity, drain };
+    let logs = NodeService { attempts, cluster, identity, readers, needs, meter, pollers, activity, port_guard, drain };
     let server = logs::serve(logs, listener, accounts).map_err(Error::io("threads"))?;
     Ok((address, time, server))
 }

@@ -41,6 +41,7 @@ use crate::agent::health::dir_access::DirAccess;
 use crate::agent::health::unreported_faults;
 use crate::agent::node::cgroup_support::CgroupSupport;
 use crate::agent::node::custom_devices::Devices;
+use crate::agent::port_guard::PortGuard;
 use crate::agent::recovery::foreign_namespace;
 use crate::agent::server::stdin;
 use crate::agent::stalls::stated::ProgressRule;
@@ -141,6 +142,7 @@ pub struct Launcher {
     pub checkpoints: CheckpointRelay,
     pub cpus: CpuAllocator,
     pub ports: Arc<Mutex<Ports>>,
+    pub port_guard: PortGuard,
     pub events: UnboundedSender<Event>,
     pub runtime: Handle,
     /// MASTER_PORT and PORT of each attempt that is not forgotten yet.
@@ -394,6 +396,10 @@ impl Launcher {
         if let Some(script) = attachments::script(&launch.body) {
             self.attempts.make_script(token, script, user).map_err(Fault::node("writing the job script"))?;
         }
+        if kept.server.is_some() {
+            let what = "closing PORT to other users, which needs nftables and CAP_NET_ADMIN";
+            self.port_guard.guard_server(token).map_err(Fault::node(what))?;
+        }
         self.checkpoints.track(token).map_err(Fault::node("checkpoint log"))?;
         let pass = self.pass(token, user)?;
         let of_disk = || DiskSpace::at(&self.attempts.dir(token)).map_or(0, |space| space.share(lease.ranks));
@@ -472,8 +478,9 @@ impl Launcher {
         // The port may stay unbound for minutes, and other clusters on this machine use the same tokens.
         let seed = RandomState::new().hash_one(launch.lease.token);
         let mut ports = self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let refuses_other_hosts = launch.body.is_instance && self.port_guard.is_enabled();
         match ports.choose(seed, |port| u32::from(port) == master_port || self.is_taken(port), false) {
-            Some(port) => Ok(Some(ServerRecord { port, path: launch.body.ready.clone() })),
+            Some(port) => Ok(Some(ServerRecord { port, path: launch.body.ready.clone(), refuses_other_hosts })),
             None => Err(Fault { node: true, why: "every port of the range for PORT is busy".into() }),
         }
     }
@@ -635,6 +642,7 @@ impl Launcher {
             self.expected.remove(token);
             self.checkpoints.forget(*token);
             self.cpus.release(*token);
+            self.port_guard.release(*token);
             self.ports_of.remove(token);
             self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).free(*token);
         }

@@ -42,6 +42,7 @@ use crate::agent::data_dir::attempts::{Attempts, is_lock_held};
 use crate::agent::data_dir::io_watchdog::IoRuntime;
 use crate::agent::data_dir::retention::RemovalReason;
 use crate::agent::launch::preflight_policy::Preflight;
+use crate::agent::port_guard::PortGuard;
 use crate::agent::stalls::ActivityMonitor;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record;
@@ -74,6 +75,7 @@ pub struct NodeService {
     /// [`MAX_POLLERS`] per attempt.
     pub pollers: Quota,
     pub activity: ActivityMonitor,
+    pub port_guard: PortGuard,
     pub drain: Drain,
 }
 

@@ -23,7 +23,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn probe(attempts: &Attempts, token: u64) -> ProbeOutcome {
     let record = block_in_place(|| attempts.read_record(token));
-    let Some(ServerRecord { port, path }) = record.ok().and_then(|record| record.server) else {
+    let Some(ServerRecord { port, path, refuses_other_hosts }) = record.ok().and_then(|record| record.server) else {
         return ProbeOutcome::Unresponsive;
     };
     // This check is much cheaper than that of ownership.
@@ -47,7 +47,9 @@ pub async fn probe(attempts: &Attempts, token: u64) -> ProbeOutcome {
         Some((peer, 200..400)) => {
             let ips: Vec<_> = listeners().map(|it| it.local.ip()).collect();
             let wildcard = ips.iter().copied().find(|ip| ip.is_unspecified() && !ips.contains(&peer));
-            if ips.is_empty() { ProbeOutcome::Closed } else { ProbeOutcome::Ready(wildcard.unwrap_or(peer)) }
+            // The clients of a server on loopback are placed on its node.
+            let address = if refuses_other_hosts { peer } else { wildcard.unwrap_or(peer) };
+            if ips.is_empty() { ProbeOutcome::Closed } else { ProbeOutcome::Ready(address) }
         }
         Some((_, status)) => ProbeOutcome::Rejected(status),
         None => match attempts.ports().last_response(token, port.into()) {

@@ -44,6 +44,11 @@ impl AgentSteps for NodeService {
         self.check_reader(target.token, target.permit.as_ref(), None)?;
         let mut open = target.drains.then(|| self.drain.admit()).transpose()?;
         let socket = job_ports::connect(&self.attempts, target.token, target.port).await?;
+        let port = u16::try_from(target.port).unwrap_or_default();
+        // The port was open before, so refusing the forward would protect nothing.
+        if let Err(error) = tokio::task::block_in_place(|| self.port_guard.guard_forwarded(target.token, port)) {
+            tracing::warn!(token = target.token, port, %error, "failed to close a forwarded port to other users");
+        }
         // The service proxy closes a tunnel by dropping it. HTTP itself shows whether a request is complete.
         if !target.drains {
             socket.set_zero_linger()?;

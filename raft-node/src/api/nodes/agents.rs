@@ -306,6 +306,7 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
         stall_pattern: body.stall_pattern().to_owned(),
         stall_file: body.stall_file().to_owned(),
         ready: body.ready.clone(),
+        is_instance: job.service().is_some(),
         auto_rank_variables: body.auto_rank_variables,
         image: body.container.image.clone(),
         mounts: spec::mounts(&body.container),
