@@ -11,7 +11,8 @@ use tokio::io::AsyncReadExt;
 use tonic::Request;
 
 use super::fixture::{Kind, Site};
-use super::{Caller, http, misjudged_routes, misjudged_rpcs, reason};
+use super::table::{self, Access};
+use super::{Caller, DENIED, http, misjudged_routes, misjudged_rpcs, reason};
 
 /// Enters the cgroup in its first argument, prints a port, and relays that to the port in its second.
 const RELAY: &str = r#"
@@ -69,6 +70,21 @@ async fn in_a_job_every_credential_has_the_rights_of_a_jobs_pass() {
         return site.running.stop().await;
     };
     site.credentials.retain(|it| it.role > Role::User && it.kind != Kind::Replica);
+    let is_beyond_users = |rpc: &Rpc| match table::of_rpc(*rpc) {
+        Access::AtLeast(role) => role > Role::User,
+        access => matches!(access, Access::Agents | Access::Replicas),
+    };
+    let privileged = Rpc::ALL.iter().copied().filter(is_beyond_users);
+    let issuing = [Rpc::InvitationsAccept, Rpc::InvitationsAcceptLogin, Rpc::PeopleCreateToken];
+    for caller in Caller::all(&site) {
+        for rpc in privileged.clone().chain(issuing) {
+            let refusal = reason(caller.call(rpc).await);
+            assert!(DENIED.contains(&&*refusal), "{rpc:?} by {:?}: {refusal}", caller.credential.kind);
+        }
+    }
+
+    // The local account and the join token are root's, who is in no tenant.
+    site.credentials.retain(|it| it.kind == Kind::Token);
     for credential in &mut site.credentials {
         credential.kind = Kind::JobPass;
         credential.role = Role::User;
@@ -78,11 +94,6 @@ async fn in_a_job_every_credential_has_the_rights_of_a_jobs_pass() {
     wrong.retain(|call| !call.starts_with("InvitationsAccept"));
     wrong.extend(misjudged_routes(&site).await);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    for caller in Caller::all(&site) {
-        for rpc in [Rpc::InvitationsAccept, Rpc::InvitationsAcceptLogin, Rpc::PeopleCreateToken] {
-            assert_eq!(reason(caller.call(rpc).await), "ROLE_NEEDED", "{rpc:?}");
-        }
-    }
     site.running.stop().await;
 }
 
