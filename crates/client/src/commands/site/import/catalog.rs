@@ -148,7 +148,7 @@ const CLUSTER: &[Rule] = &[
     ),
     lost("PrivateData", OFF, "All users see the queue and usage. A secure cluster hides commands and output."),
     lost("MCSPlugin", OFF, "To keep groups on separate nodes, give each a partition with tenants."),
-    lost("JobContainerType NamespaceType", OFF, "For a private /tmp and /dev/shm, set private-tmp in agent.toml."),
+    lost("JobContainerType NamespaceType", OFF, "In a secure cluster, each job has its own /tmp and /dev/shm."),
     lost("SwitchType BurstBufferType", OFF, "There is no such plugin. Set a node's variables with env in agent.toml."),
     lost("CheckpointType", OFF, "Jobs save their own checkpoints: see checkpoint-signal in [defaults]."),
     lost("JobRequeue", &["1"], "Preempted jobs, and those that lose a node, restart. Set SBATCH_NO_REQUEUE=1."),

@@ -56,13 +56,6 @@ impl<'a> Cluster<'a> {
         setting.inspect(|setting| setting.translated("interactive-step in slurm.toml")).is_some()
     }
 
-    /// Whether each job has its own /tmp and /dev/shm.
-    pub fn translate_private_tmp(&self) -> bool {
-        let mut plugins = ["jobcontainertype", "namespacetype"].into_iter().filter_map(|id| self.get(id));
-        let setting = plugins.find(|setting| setting.is(&["job_container/tmpfs", "namespace/tmpfs"]));
-        setting.inspect(|setting| setting.translated("private-tmp in agent.toml")).is_some()
-    }
-
     /// Reports the default cores of a job, and how jobs are confined.
     pub fn report_job_resources(&self, records: &[Record]) {
         let default_cores = records.iter().filter(|record| record.kind != Kind::Implied);
@@ -78,16 +71,14 @@ impl<'a> Cluster<'a> {
         {
             flags.lost(catalog::NO_X11);
         }
-        let has_default_memory = self.get("defmempernode").is_some_and(|setting| !setting.is(&["0"]));
+        let plugins = ["jobcontainertype", "namespacetype"].into_iter().filter_map(|id| self.get(id));
+        for plugin in plugins.filter(|setting| setting.is(&["job_container/tmpfs", "namespace/tmpfs"])) {
+            plugin.translated("what an agent that runs as root enforces");
+        }
         for id in ["constraincores", "constraindevices", "constrainramspace"] {
             let Some(setting) = effective(&cgroup, id) else { continue };
             if self.cgroup_plugin().is_none() || !setting.is(&["yes", "true", "1"]) {
                 setting.lost(catalog::CONFINED_NOTE);
-            } else if id == "constrainramspace" && !has_default_memory {
-                setting.lost(
-                    "A job without --mem has no memory limit. To limit it to the memory that was reserved for it, set \
-                     limit-memory = true in agent.toml.",
-                );
             } else {
                 setting.translated("what an agent that runs as root enforces");
             }

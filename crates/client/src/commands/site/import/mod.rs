@@ -64,8 +64,6 @@ pub(super) struct Args {
 struct Import {
     objects: Vec<export::Object>,
     nodes: Nodes,
-    /// For agent.toml on all nodes.
-    private_tmp: bool,
     /// For slurm.toml on the login nodes.
     interactive_step: bool,
 }
@@ -120,9 +118,9 @@ fn translate(records: &[Record]) -> Result<Import, Failure> {
     partitions::translate(records, &accounts, &qos, &mut nodes, &mut site)?;
     nodes.add_features_and_devices(records)?;
     cluster.report_job_resources(records);
-    let (private_tmp, interactive_step) = (cluster.translate_private_tmp(), cluster.translate_interactive_step());
+    let interactive_step = cluster.translate_interactive_step();
     records.iter().for_each(catalog::judge_remaining);
-    Ok(Import { objects: objects(&site), nodes, private_tmp, interactive_step })
+    Ok(Import { objects: objects(&site), nodes, interactive_step })
 }
 
 /// In file order.

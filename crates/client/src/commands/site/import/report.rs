@@ -56,18 +56,16 @@ pub(super) fn to_json(import: &Import, records: &[Record]) -> Value {
     let nodes: Vec<Value> = import.nodes.list.iter().map(node).collect();
     json!({
         "site": export::to_json(&import.objects), "nodes": nodes, "settings": findings,
-        "agent": { "private-tmp": import.private_tmp }, "slurm": { "interactive-step": import.interactive_step },
+        "slurm": { "interactive-step": import.interactive_step },
     })
 }
 
 pub(super) fn to_toml(import: &Import, records: &[Record]) -> String {
     let mut text = format!("# Imported from Slurm. {}\n\n{}", summary(records), export::to_toml(&import.objects));
     let mut sections = vec![node_lines(&import.nodes.list)];
-    for (is_needed, title, key) in [
-        (import.private_tmp, "ALL NODES: add this line to /etc/ares/agent.toml", "private-tmp"),
-        (import.interactive_step, "LOGIN NODES: add this line to /etc/ares/slurm.toml", "interactive-step"),
-    ] {
-        sections.extend(is_needed.then(|| vec![title.to_owned(), String::new(), format!("    {key} = true")]));
+    if import.interactive_step {
+        let lines = ["LOGIN NODES: add this line to /etc/ares/slurm.toml", "", "    interactive-step = true"];
+        sections.push(lines.map(str::to_owned).to_vec());
     }
     sections.extend(SECTIONS.map(|(verdict, title)| finding_lines(records, verdict, title)));
     for lines in sections.iter().filter(|lines| !lines.is_empty()) {

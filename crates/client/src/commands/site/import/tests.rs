@@ -163,17 +163,16 @@ fn defaults_of_slurm_that_do_not_carry_over_are_reported() {
     let expected = ["DefCpuPerGPU=4", "DefMemPerGPU=100", "TaskPlugin=task/affinity,task/cgroup"];
     assert_eq!(lost_where(&output, |_| true), expected);
     let cgroup = "ConstrainCores=yes\nConstrainDevices=no\nConstrainRAMSpace=yes\nAllowedRAMSpace=100";
-    let (text, output) = import(&[("slurm.conf", &conf), ("cgroup.conf", cgroup)]).unwrap();
-    assert_eq!(lost_where(&output, |_| true)[2..], ["ConstrainDevices=no", "ConstrainRAMSpace=yes"]);
-    assert!(text.contains("limit-memory"), "{text}");
+    let (_, output) = import(&[("slurm.conf", &conf), ("cgroup.conf", cgroup)]).unwrap();
+    assert_eq!(lost_where(&output, |_| true)[2..], ["ConstrainDevices=no"]);
 }
 
 #[test]
-fn the_interactive_step_and_private_directories_become_settings_of_the_hosts() {
+fn the_interactive_step_becomes_a_setting_and_private_directories_need_none() {
     let conf = "LaunchParameters=mem_sort,use_interactive_step JobContainerType=job_container/tmpfs PrologFlags=X11";
     let (text, output) = import(&[("slurm.conf", conf)]).unwrap();
-    assert_eq!(json!([output["agent"]["private-tmp"], output["slurm"]["interactive-step"]]), json!([true, true]));
-    assert!(text.contains("private-tmp = true") && text.contains("interactive-step = true"), "{text}");
+    assert_eq!(output["slurm"]["interactive-step"], true);
+    assert!(text.contains("interactive-step = true"), "{text}");
     assert_eq!(lost(&output), ["PrologFlags=X11"]);
 }
 
