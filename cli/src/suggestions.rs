@@ -109,6 +109,7 @@ fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure>
     let advice = sentence(theirs)
         .filter(|_| of_a_job)
         .or_else(|| is_verb(args, "update").then_some(CHANGES))
+        .or_else(|| advice_for_removed_agent_option(theirs.trim_start_matches('-')))
         .or_else(|| (is_verb(args, "tenant") && names_users).then_some(NO_USERS))
         .or_else(|| listing(theirs).filter(|_| queues(args)))
         .or_else(|| (is_verb(args, "logs") && STREAMS.contains(&theirs)).then_some(APART))
@@ -399,6 +400,20 @@ fn sentence(theirs: &str) -> Option<&'static str> {
         "--requeue" => "a job restarts automatically if its node is lost; use --retries N to retry after a failure",
         _ => return advice_for_removed(theirs.trim_start_matches('-')),
     })
+}
+
+/// What took the place of an option that `ares agent` had in an earlier release.
+pub fn advice_for_removed_agent_option(option: &str) -> Option<&'static str> {
+    match option {
+        "private-tmp" => {
+            Some("remove it: in a secure cluster, an agent that runs as root gives every job its own /tmp")
+        }
+        "limit-memory" => Some(
+            "remove it: in a secure cluster, an agent that runs as root keeps every job out of others' memory. For a \
+             fixed limit, set mem in the site's [defaults]",
+        ),
+        _ => None,
+    }
 }
 
 /// Advice for commands without a counterpart.

@@ -105,7 +105,7 @@ Variables set in a job:
   ARES_GPU_SHARE, ARES_GPU_MEM_MIB
                         with a share of a GPU: its fraction and its memory limit
   ARES_CONTAINERS_OFF   set if the node allows no containers
-  ARES_PRIVATE_DIRS     /tmp:/dev/shm, if these are deleted when the attempt ends
+  ARES_PRIVATE_DIRS     directories such as /tmp that are deleted when the attempt ends
   ARES_NODE_DEFAULTS    the variables and mounts that the node adds, as JSON; unset without any
   ARES_RESTORE_FROM     latest checkpoint that an earlier attempt, or the job being resubmitted,
                         recorded with `ares checkpoint done`

@@ -85,13 +85,6 @@ pub struct Args {
     /// if the agent runs as root without --run-as
     #[arg(long)]
     allow_root_jobs: bool,
-    /// Limit jobs without --mem to their reserved memory: a share of the node proportional to their GPUs, or 1GiB per
-    /// process without GPUs
-    #[arg(long)]
-    limit_memory: bool,
-    /// Give each attempt its own /tmp and /dev/shm, which end with it; needs PID namespaces
-    #[arg(long)]
-    private_tmp: bool,
     /// Processes outside Ares that may use a GPU beside jobs, by the start of their names, or `none` [default: those
     /// with at most 1GiB of GPU memory that run under a system account or on a GPU with a desktop]
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -224,7 +217,6 @@ impl Args {
             join_token: self.join_token.clone(),
             ca: daemons_ca()?,
             insecure: self.insecure,
-            private_tmp: self.private_tmp,
             hold,
             ..gpu_agent::Options::new(Vec::new(), self.dir.clone())
         })
@@ -324,7 +316,6 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         allowed_accounts: args.allow_accounts,
         run_as: args.run_as,
         allow_root_jobs: args.allow_root_jobs,
-        limit_memory: args.limit_memory,
         ignored_gpu_processes: match args.ignore_gpu_processes.as_slice() {
             [] => IgnoredProcesses::Small,
             names => IgnoredProcesses::Named(names.iter().filter(|name| *name != "none").cloned().collect()),

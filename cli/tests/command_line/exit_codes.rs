@@ -314,12 +314,3 @@ impl Ran {
         self.code(2).says(&["known: hgx-h100"]);
     }
 }
-
-#[test]
-fn a_node_can_limit_jobs_to_their_share_of_memory() {
-    let mut cluster = Cluster::start();
-    cluster.agent("strict", &["--limit-memory"]);
-    let much = "python3 -c \"import time; much = b'x' * (1100 << 20); time.sleep(60)\"";
-    let job = cluster.submit(&[], much);
-    cluster.ares(&["wait", &job]).code(137).says(&["OUT_OF_MEMORY", "all of its share", "--mem asks for more"]);
-}

@@ -338,11 +338,3 @@ fn a_job_finds_a_program_below_the_home_that_the_user_has_on_the_node() {
         assert_eq!(run(command).ok().out, expected, "{path}");
     }
 }
-
-#[test]
-fn an_agent_refuses_private_directories_where_they_cannot_work() {
-    let cluster = Cluster::start();
-    let mut agent = cluster.command(&["agent", "--private-tmp", "--containment", "weak", "--allow-root-jobs", "--dir"]);
-    agent.arg(cluster.path("n1")).args(["--join-token", &cluster.token]);
-    assert!(run(agent).err.contains("--private-tmp needs"));
-}

@@ -204,8 +204,10 @@ fn config_check_validates_an_agent_config_file() {
     ];
     judge("run-as = \"nobodyy\"\ngpus = \"sim:nope\"\n").misused(&all);
 
-    judge("private-tmp = true\ncontainment = \"weak\"\n").misused(&["line 1, column 1: --private-tmp"]);
-    judge("private-tmp = true\ndir = \"/tmp/ares\"\n").misused(&["line 1, column 1: --private-tmp"]);
+    for removed in ["private-tmp", "limit-memory"] {
+        judge(&format!("{removed} = true\n")).misused(&["line 1, column 1", removed, "Remove it"]);
+        crate::harness::run(ares(&["agent", &format!("--{removed}")])).misused(&[removed, "Remove it"]);
+    }
     let exposed = "listen = \"0.0.0.0:0\"\njoin-token = \"of an open cluster\"\n";
     judge(exposed).misused(&["line 1, column 1: --listen"]);
     judge(&format!("{exposed}insecure = true\n")).ok();

@@ -6,7 +6,7 @@ pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
 /// Set on a node whose agent runs with `--containers off`.
 pub const CONTAINERS_OFF: &str = "ARES_CONTAINERS_OFF";
 
-/// The directories that end with the attempt, separated by colons. Set on a node whose agent runs with `--private-tmp`.
+/// The directories that end with the attempt, separated by colons. Set in a secure cluster, by agents that are root.
 pub const PRIVATE_DIRS: &str = "ARES_PRIVATE_DIRS";
 
 /// The port of a job with `--ready`.

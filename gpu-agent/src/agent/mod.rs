@@ -82,8 +82,6 @@ pub struct Options {
     pub run_as: Option<String>,
     /// Jobs may run as root.
     pub allow_root_jobs: bool,
-    /// Jobs that ask for no memory are held to their share of it.
-    pub limit_memory: bool,
     /// The user accepts a listener on a non-loopback address without TLS.
     pub insecure: bool,
     /// Who may connect to the agent's port, beside the account of `run_as`. `None` takes the default.
@@ -114,8 +112,6 @@ pub struct Options {
     /// How long the driver has to free the memory of a job that ended.
     pub frees_within: Duration,
     pub ignored_gpu_processes: IgnoredProcesses,
-    /// Each attempt gets its own /tmp and /dev/shm.
-    pub private_tmp: bool,
     /// Devices beside the GPUs.
     pub devices: Vec<DeviceDeclaration>,
     /// The container runtimes that jobs may use.
@@ -149,7 +145,6 @@ impl Options {
             cluster: String::new(),
             run_as: None,
             allow_root_jobs: false,
-            limit_memory: false,
             insecure: false,
             allowed_accounts: None,
             shim: vec![SELF_EXE.into(), "shim".into()],
@@ -165,7 +160,6 @@ impl Options {
             look_every: gpu_monitor::POLL_INTERVAL,
             frees_within: prolog_epilog::DEFAULT_GPU_RELEASE_TIMEOUT,
             ignored_gpu_processes: IgnoredProcesses::default(),
-            private_tmp: false,
             devices: Vec::new(),
             containers: RuntimeChoice::None,
             step_containers: true,

@@ -29,6 +29,8 @@ struct Page {
     /// Length of `held`; 0 = empty.
     held_bytes: AtomicU64,
     held: [AtomicU8; HELD_BYTES],
+    /// 1 = the attempt has borrowed memory that the node needs back. Shims of earlier releases borrow none.
+    evicted: AtomicU64,
     /// The agent wants the rank frozen until then, in ms of CLOCK_BOOTTIME; 0 = not at all. Shims of earlier releases
     /// ignore it.
     freeze_until: AtomicU64,
@@ -46,7 +48,7 @@ struct Page {
     limit: AtomicU64,
 }
 
-const HELD_BYTES: usize = BYTES - size_of::<[u64; 15]>();
+const HELD_BYTES: usize = BYTES - size_of::<[u64; 16]>();
 const _: () = assert!(size_of::<Page>() == BYTES);
 
 const UNIQUE: usize = 16;
@@ -180,6 +182,15 @@ impl ControlPage {
 
     pub fn set_limit(&self, limit_ms: u64) {
         self.page().limit.store(limit_ms.saturating_add(1), Ordering::Release);
+    }
+
+    /// Whether the rank is to be killed for using more memory than its attempt's share.
+    pub fn is_evicted(&self) -> bool {
+        self.page().evicted.load(Ordering::Acquire) != 0
+    }
+
+    pub fn evict(&self) {
+        self.page().evicted.store(1, Ordering::Release);
     }
 
     /// Until when the rank is to be frozen; 0 = not at all.

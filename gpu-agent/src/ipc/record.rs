@@ -1,7 +1,7 @@
 //! What the agent and the shim leave for each other on disk, in the directory of one rank: the order (`spec`), the
 //! watching process with the rank's control groups (`pid`), and how the rank ended (`exit`, synced and written atomically).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
@@ -121,9 +121,8 @@ pub struct Spec {
     /// The container that the rank runs in.
     #[serde(default)]
     pub inside: Option<ContainerSpec>,
-    /// The directory to mount at /tmp, if the attempt has its own /tmp and /dev/shm.
-    #[serde(default)]
-    pub private_tmp: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub private_dirs: Vec<PrivateDir>,
     /// The rank has a terminal, to which callers come through the agent.
     #[serde(default)]
     pub terminal: bool,
@@ -142,6 +141,21 @@ pub struct Spec {
     pub stall_pattern: String,
     #[serde(default)]
     pub attached: Attachments,
+}
+
+/// A temporary directory of the node, of which the attempt has its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrivateDir {
+    /// Without symbolic links.
+    pub path: PathBuf,
+    /// The usual names that lead to it.
+    pub aliases: Vec<PathBuf>,
+    /// The directory to create and mount in its place; `None` = a file system in memory.
+    pub storage: Option<PathBuf>,
+    /// The node's entries that stay visible, if they exist.
+    pub names: BTreeSet<String>,
+    /// So do those of the job's user whose names begin like this.
+    pub prefixes: BTreeSet<String>,
 }
 
 /// A directory or file of the node, to be mounted read-only in the attempt's own directory.
@@ -205,10 +219,16 @@ pub struct Sink {
 pub struct Limits {
     /// Memory of all its processes, in MiB; 0 = no limit.
     pub mem_mib: u64,
+    /// Without a limit: its part of the attempt's reservation, if the agent lends what it uses beyond that; else 0.
+    #[serde(default)]
+    pub share_mib: u64,
+    /// Its processes and threads; 0 = no limit.
+    #[serde(default)]
+    pub processes: u64,
     /// Device files that it may not open.
     pub devices: Vec<DeniedDevices>,
-    /// Whether the launch fails if `devices` cannot be denied, because the rank selects GPUs by index among those it
-    /// can open.
+    /// Whether the launch fails if `devices` cannot be denied: the node promises isolation, or the rank selects GPUs by
+    /// index among those it can open.
     pub must_close: bool,
     /// The cgroups that enforce these limits and the CPU set, where the node supports them.
     pub groups: Vec<Group>,
@@ -225,6 +245,7 @@ pub enum Resource {
     Memory,
     Cores,
     Devices,
+    Processes,
 }
 
 /// A cgroup that limits one resource. Under v2, all of a rank's groups are the same directory.
@@ -362,7 +383,7 @@ pub struct ResourceUsage {
     /// From its command's start to its end.
     #[serde(default)]
     pub run_ms: u64,
-    /// One of its processes was killed at its memory limit.
+    /// One of its processes was killed at its memory limit, or for using more than its share.
     pub out_of_memory: bool,
     /// One of its processes was killed for lack of memory, its own or the node's.
     #[serde(default)]
@@ -720,7 +741,7 @@ mod tests {
                 mounts: vec![Mount::bind("/s", "/t", true)],
                 workdir: PathBuf::new(),
             }),
-            private_tmp: Some("/var/lib/ares/attempts/7/private/tmp".into()),
+            private_dirs: vec![PrivateDir { path: "/tmp".into(), ..PrivateDir::default() }],
             terminal: true,
             warning: Warning { signal: 12, before_ms: 9 },
             checkpoint_signal: 10,

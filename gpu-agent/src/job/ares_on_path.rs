@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use job_runtime::{own_binary, slurm_env};
 
 const DIR: &str = "bin";
-const NAME: &str = "ares";
+pub(super) const NAME: &str = "ares";
 /// Below the directory, with Slurm's commands. `ares submit` puts it on the PATH of a script with `#SBATCH` lines.
 const SLURM_DIR: &str = "slurm";
 

@@ -10,15 +10,14 @@ use std::path::Path;
 
 use job_runtime::node_defaults::{self, NodeDefaults};
 use job_runtime::variables::{
-    ASSIGNED_PORT, ATTEMPT_DIR, CONTAINERS_OFF, INITIAL_SERVER, INITIAL_USER, NODE_VARIABLES, OWNER, PORT,
-    PRIVATE_DIRS, READY_URL, READY_URLS, TORCHRUN_SHUTDOWN_TIMEOUT, XLA_MEMORY_FRACTION,
+    ASSIGNED_PORT, ATTEMPT_DIR, CONTAINERS_OFF, INITIAL_SERVER, INITIAL_USER, NODE_VARIABLES, OWNER, PORT, READY_URL,
+    READY_URLS, TORCHRUN_SHUTDOWN_TIMEOUT, XLA_MEMORY_FRACTION,
 };
 use job_runtime::{slurm_env, sweep_item};
 use proto::{gpu_share, restore, v1};
 
 use super::{ares_on_path, attachments, rocm, torchrun};
 use crate::ipc::record::User;
-use crate::shim::isolation::private_tmp;
 
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Inherited from the agent if the rank runs as the agent's user.
@@ -53,7 +52,6 @@ pub struct PartContext<'a> {
     /// Variables of declared devices.
     pub devices: Vec<(String, String)>,
     pub step_containers: bool,
-    pub private_tmp: bool,
     pub defaults: &'a NodeDefaults,
     /// The agent's own environment.
     pub inherited: &'a dyn Fn(&str) -> Option<String>,
@@ -167,9 +165,6 @@ pub fn for_rank(
     );
     if !machine.step_containers {
         ours.push((CONTAINERS_OFF, "1".to_owned()));
-    }
-    if machine.private_tmp {
-        ours.push((PRIVATE_DIRS, private_tmp::DIRECTORIES.join(":")));
     }
     if lease.array_job_id != 0 {
         ours.push(("ARES_ARRAY_JOB_ID", lease.array_job_id.to_string()));
@@ -373,7 +368,6 @@ mod tests {
             inherited: &inherited,
             image: None,
             step_containers: true,
-            private_tmp: false,
             defaults: &NO_DEFAULTS,
         };
         for_rank(&machine, &lease(), body, local, port).into_iter().collect()
@@ -563,7 +557,6 @@ mod tests {
             inherited: &|_| None,
             image: None,
             step_containers: true,
-            private_tmp: false,
             defaults: &NO_DEFAULTS,
         }
     }

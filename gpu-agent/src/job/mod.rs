@@ -10,6 +10,7 @@ pub(crate) mod other_dirs;
 pub(crate) mod recorded_checkpoint;
 pub(crate) mod rocm;
 pub(crate) mod self_contained;
+pub(crate) mod temporary_dirs;
 pub(crate) mod tmux;
 pub(crate) mod torchrun;
 mod upload_env;

@@ -73,9 +73,9 @@ pub(super) fn node_fault(what: &str, error: &io::Error) -> Outcome {
     Outcome::LaunchFailed { node_fault: true, in_vain: false, why: format!("{what}: {error}") }
 }
 
-/// A user who changes the files of an input must not take the node out of service.
+/// A user who changes the files of an input, or those in /tmp, must not take the node out of service.
 pub(super) fn setup_failure(error: &io::Error) -> Outcome {
-    if work_mount::is_replaced_input(error) {
+    if work_mount::is_replaced_input(error) || private_tmp::is_hidden_entry(error) {
         return Outcome::LaunchFailed { node_fault: false, in_vain: false, why: error.to_string() };
     }
     node_fault("shim", error)
@@ -94,7 +94,7 @@ pub(super) fn supervise(rank: RankLaunch, ready_writer: OwnedFd, proc: &Path) ->
         containment::init_supervisor(&spec.containment, Some(&spec))?;
         let is_init = containment::is_init(getpid());
         if is_init {
-            private_tmp::attach(&spec)?;
+            private_tmp::attach(&[&spec])?;
         }
         let pids = is_init.then(|| pid_range::assign(me.number));
         keyring::start_session()?;

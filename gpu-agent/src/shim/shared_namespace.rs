@@ -80,7 +80,7 @@ fn init(orders: Vec<RankLaunch>, ready_writer: OwnedFd) -> io::Result<()> {
         me.write_as(first.dir.parent().unwrap_or(&first.dir), record::INIT)?;
         containment::init_supervisor(&first.spec.containment, Some(&first.spec))?;
         let pids = pid_range::assign(me.number);
-        private_tmp::attach(&first.spec)?;
+        private_tmp::attach(&orders.iter().map(|order| &order.spec).collect::<Vec<_>>())?;
         Ok(pids)
     });
     let _pids = match prepared {

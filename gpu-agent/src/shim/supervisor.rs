@@ -189,7 +189,10 @@ impl Shim {
             self.step(page)?;
             self.check_exec()?;
             if self.gauge.as_mut().is_some_and(UsageTracker::sample_if_due) {
-                self.note(&oom::limit_exceeded_message(self.spec.limits.mem_mib));
+                self.note(&oom::limit_exceeded_message(&self.spec.limits));
+            }
+            if self.control.is_evicted() && self.gauge.as_mut().is_some_and(UsageTracker::record_eviction) {
+                containment::kill_all(&self.spec.containment, self.rank);
             }
             let ended = self.reap()?;
             if self.deadline.is_enforced() {
@@ -307,11 +310,9 @@ impl Shim {
         let limits = &self.spec.limits;
         let held = cgroup_limits::set_up(limits, &self.spec.cpus);
         if limits.must_close && held.iter().all(|group| group.of != Resource::Devices) {
-            return self.fail(Failure::node_fault(
-                "cannot hide other jobs' GPUs on this node, and the job selects its own by index".into(),
-            ));
+            return self.fail(Failure::node_fault("cannot hide other jobs' GPUs on this node".into()));
         }
-        let gauge = UsageTracker::new(limits.mem_mib, &held);
+        let gauge = UsageTracker::new(limits.mem_mib, &held).with_share(limits.share_mib);
         self.killed_before =
             if held.iter().any(|group| group.of == Resource::Memory) { None } else { oom::kill_count() };
         self.set_alarm(self.deadline.at());
@@ -550,7 +551,7 @@ impl Shim {
         Ok(())
     }
 
-    /// Adds resource usage to the outcome. Also returns a final log line if the rank exceeded its memory limit, or
+    /// Adds resource usage to the outcome. Also returns a final log line if the rank exceeded a limit, or
     /// may have lost a process while the node was out of memory.
     fn measured(&mut self, mut outcome: Outcome) -> (Outcome, Option<String>) {
         let on_machine = || self.killed_before.and_then(|before| oom::kill_count()?.checked_sub(before));
@@ -561,10 +562,16 @@ impl Shim {
             used.run_ms = self.watch.started_at().map_or(0, |started_at| at.saturating_sub(started_at));
             let has_failed = *cause == Cause::Own && *exit != Exit::OK;
             last_line = match used.out_of_memory {
-                true => gauge.newly_exceeded_limit().then(|| oom::limit_exceeded_message(self.spec.limits.mem_mib)),
+                true => gauge.newly_exceeded_limit().then(|| oom::limit_exceeded_message(&self.spec.limits)),
                 false if has_failed => gauge.oom_kills().or_else(on_machine).and_then(oom::node_oom_message),
                 false => gauge.oom_kills().and_then(oom::node_oom_message),
             };
+            if last_line.is_none() && gauge.has_hit_process_limit() {
+                let limit = self.spec.limits.processes;
+                last_line = Some(format!(
+                    "\n[ares: this rank reached its limit of {limit} processes and threads, which grows with --cores]\n"
+                ));
+            }
         }
         self.gauge = None;
         (outcome, last_line)

@@ -2,6 +2,9 @@
 //! would otherwise show only as "signal 9" or a worker's error.
 
 use std::fs;
+use std::path::Path;
+
+use crate::ipc::record::Limits;
 
 /// This process's OOM score adjustment: -1000 = never killed, 0 = the default.
 const OOM_SCORE_ADJ: &str = "/proc/self/oom_score_adj";
@@ -12,6 +15,7 @@ const VMSTAT: &str = "/proc/vmstat";
 const AGENT_SCORE: i32 = -900;
 /// How far a job's score is raised above that of an unprotected agent.
 const JOB_SCORE_OFFSET: i32 = 100;
+const MAX_SCORE: i32 = 1_000;
 
 /// Protects this process and its children from the OOM killer, if permitted.
 pub fn protect() {
@@ -28,8 +32,16 @@ pub fn unprotect() {
     }
 }
 
+/// Makes the OOM killer take a cgroup's processes before all others, or undoes that. Their children inherit it.
+pub fn expose_cgroup(group: &Path, is_exposed: bool) {
+    let score = if is_exposed { MAX_SCORE } else { spared().map_or(0, of_job) };
+    for pid in fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default().lines() {
+        let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), score.to_string());
+    }
+}
+
 fn of_job(of_agent: i32) -> i32 {
-    if of_agent < 0 { 0 } else { (of_agent + JOB_SCORE_OFFSET).min(1_000) }
+    if of_agent < 0 { 0 } else { (of_agent + JOB_SCORE_OFFSET).min(MAX_SCORE) }
 }
 
 fn spared() -> Option<i32> {
@@ -56,9 +68,18 @@ pub fn node_oom_message(killed: u64) -> Option<String> {
     })
 }
 
-/// The log line for a rank that exceeded its own memory limit.
-pub fn limit_exceeded_message(mem_mib: u64) -> String {
-    format!("\n[ares: this rank needed more memory than the {mem_mib} MiB of --mem: its largest process was killed]\n")
+/// The log line for a rank that exceeded its own memory limit, or its share.
+pub fn limit_exceeded_message(limits: &Limits) -> String {
+    match limits.mem_mib {
+        0 => format!(
+            "\n[ares: killed for using more memory than the job's share of {} MiB per rank, when the node had no more to \
+             spare: reserve what it needs with --mem]\n",
+            limits.share_mib
+        ),
+        mib => format!(
+            "\n[ares: this rank needed more memory than the {mib} MiB of --mem: its largest process was killed]\n"
+        ),
+    }
 }
 
 #[cfg(test)]

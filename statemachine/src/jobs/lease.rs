@@ -376,6 +376,11 @@ impl State {
         let limit_mib = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.shape.mem_mib_per_rank);
         let used = format!("rank {rank} used {} MiB of memory", lease.consumed.peak_mib);
         match limit_mib {
+            0 if self.meta.level >= 7 => {
+                format!(
+                    "{used} when its job was above its share and its node had no more to spare: reserve it with --mem"
+                )
+            }
             0 => format!("{used}, all of its share, to which its machine holds it: --mem asks for more"),
             _ => format!("{used}, and --mem allows {limit_mib} MiB"),
         }

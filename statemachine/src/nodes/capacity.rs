@@ -24,8 +24,8 @@ pub struct NodeCapacity {
     pub mem_mib: u64,
     /// Memory of the largest GPU.
     pub gpu_mem_mib: u32,
-    /// The agent reported that a job without `--mem` may use more than was reserved for it. Elsewhere the reservation
-    /// may be a hard limit, so it must not depend on the job's neighbours.
+    /// The agent reported that a job without `--mem` may use more than was reserved for it. Every agent of this release
+    /// does, but logs of earlier ones must replay: there the reservation could be a hard limit, and was never halved.
     pub is_default_memory_soft: bool,
 }
 

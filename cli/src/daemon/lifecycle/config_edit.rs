@@ -112,7 +112,7 @@ mod tests {
             let options: Vec<OsString> = options.split(' ').map(OsString::from).collect();
             ConfigEdit::prepare(Service::Agent, &path, &options).and_then(ConfigEdit::commit)
         };
-        let options = "--label r=\"1\\ --label=s=2 --keep-output 2d --limit-memory";
+        let options = "--label r=\"1\\ --label=s=2 --keep-output 2d --allow-root-jobs";
         assert!(save(options).unwrap());
         assert!(!save(options).unwrap());
         for (wrong, cause) in [("--keep-output 1h", "less than a day"), ("--device type=x", "table"), ("--no", "--no")]
@@ -121,7 +121,8 @@ mod tests {
         }
         let text = fs::read_to_string(&path).unwrap();
         let label = r#"label = ["r=\"1\\", "s=2"] # site"#;
-        let expected = ["# ours", "limit-memory = true", label, "keep_output = \"2d\"", "[[device]]", "type = 'fpga'"];
+        let expected =
+            ["# ours", "allow-root-jobs = true", label, "keep_output = \"2d\"", "[[device]]", "type = 'fpga'"];
         assert_eq!(text.lines().collect::<Vec<_>>(), expected);
         assert_eq!((path.metadata().unwrap().mode() & 0o777, dir.path().read_dir().unwrap().count()), (0o640, 1));
     }

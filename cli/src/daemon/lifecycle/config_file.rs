@@ -17,6 +17,7 @@ use client::submit::command_line::overrides;
 
 use super::rollback;
 use crate::Cli;
+use crate::suggestions::advice_for_removed_agent_option;
 
 /// Options that cannot be set in the file.
 const NO_KEYS: [&str; 3] = ["config", "help", "version"];
@@ -125,7 +126,10 @@ impl File {
             match words {
                 Ok(_) if settings.contains_key(&name) => mistakes.push(without_excerpt(entry.duplicate(&source))),
                 Ok(words) => drop(settings.insert(name, Setting { span, words })),
-                Err(failure) => mistakes.push(without_excerpt(failure)),
+                Err(failure) => mistakes.push(without_excerpt(match advice_for_removed_agent_option(&name) {
+                    Some(advice) => failure.advise(advice),
+                    None => failure,
+                })),
             }
         }
         Ok((Self { path: path.to_owned(), source, settings, over: Vec::new() }, mistakes))

@@ -4,7 +4,7 @@ use proto::{Client, v1};
 
 use crate::connect::calls::machines_of;
 
-const RESOURCES: [&str; 3] = ["memory", "cores", "devices"];
+const RESOURCES: [&str; 4] = ["memory", "cores", "devices", "processes"];
 
 /// A text for each node of the job.
 pub async fn describe_limits(client: &Client, job: &v1::Job) -> Vec<String> {

@@ -5,7 +5,7 @@ use proto::v1;
 
 use crate::values::spelled_mib;
 
-/// Whether a job ended since a process of it needed more than its `--mem`.
+/// Whether a job ended since a process of it needed more than its `--mem`, or than its node could spare.
 pub fn was_short(job: &v1::Job) -> bool {
     job.result.as_ref().is_some_and(|result| result.cause == "OUT_OF_MEMORY")
 }
@@ -23,7 +23,10 @@ pub fn hint(job: &v1::Job) -> Option<String> {
             "Request a larger share: ares resubmit {id} --gpu-mem {gib}G, or --gpus 1 for a whole GPU."
         ));
     }
-    let mib = next_mib(job.spec.as_ref()?.shape.as_ref()?);
+    let mib = match next_mib(job.spec.as_ref()?.shape.as_ref()?) {
+        0 => job.attempts.last()?.peak_mem_mib.saturating_mul(2).next_multiple_of(1_024),
+        doubled => doubled,
+    };
     (was_short(job) && mib > 0).then(|| format!("Submit it again with more, such as --mem {}.", spelled_mib(mib)))
 }
 

@@ -1,6 +1,6 @@
 //! The directories of attempts: `attempts/TOKEN/` holds `part` (the attempt's record), `work/` (its working directory
 //! if the job names none), in a secure cluster `pass`, `script/` with a script that came with the job, `private/tmp/`
-//! with `--private-tmp`, and one directory for each rank, shared with its shim.
+//! with its own temporary directories, and one directory for each rank, shared with its shim.
 //! [`super::retention`] decides how long they stay; `attempts/removed` has a line for each one that was removed, and
 //! `attempts/cas` tells older jobs of the cluster's present CA. An attempt that left nothing becomes one packed file.
 //!
@@ -119,6 +119,9 @@ pub struct AttemptRecord {
     pub run: String,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub persists_by_default: bool,
+    /// It has no `--mem`, and may use more than was reserved for it only while nobody else has reserved that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub borrows_memory: bool,
 }
 
 /// Where to probe a job with `--ready`. Only rank 0's node has it.
@@ -250,7 +253,7 @@ impl Attempts {
         atomic_file::write_private(&self.dir(token).join(PART), &serde_json::to_vec(record)?, Durability::Unsynced)
     }
 
-    /// The directory behind the attempt's /tmp. It is outside the work directory, which others may be allowed to fetch.
+    /// Holds the directories behind the attempt's /tmp and /var/tmp. It is outside the work directory, which others may be allowed to fetch.
     pub fn private_tmp(&self, token: u64) -> PathBuf {
         self.dir(token).join(PRIVATE).join("tmp")
     }
@@ -259,8 +262,7 @@ impl Attempts {
         let tmp = self.private_tmp(token);
         make_dir(&self.dir(token).join(PRIVATE), 0o700)?;
         make_dir(&tmp, 0o700)?;
-        // Some programs check for the usual mode. The parent keeps other users out.
-        fs::set_permissions(&tmp, Permissions::from_mode(0o1777))?;
+        // The user's workers measure and delete it. The parent keeps the job itself out.
         user.map_or(Ok(()), |user| chown(&tmp, Some(user.uid), Some(user.gid)))
     }
 
@@ -521,6 +523,7 @@ impl AttemptRecord {
             seen_work: None,
             run: String::new(),
             persists_by_default: false,
+            borrows_memory: false,
         }
     }
 }

@@ -234,7 +234,14 @@ impl DiskGc {
         if !tmp.exists() {
             return;
         }
-        match self.trash.discard(&tmp, self.attempts.owner(token).ok()) {
+        let owner = self.attempts.owner(token).ok();
+        // They were root's while the job ran, and only their owner can delete root's mount points in them.
+        // Under an earlier release the job itself wrote here, so a name may be a hard link to anything.
+        let entries = std::fs::read_dir(&tmp).into_iter().flatten().flatten();
+        for dir in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+            let _ = std::os::unix::fs::lchown(dir.path(), owner.as_ref().map(|owner| owner.credentials.uid), None);
+        }
+        match self.trash.discard(&tmp, owner) {
             Ok(task) => self.deletions.extend(task),
             Err(error) => tracing::warn!(token, %error, "failed to discard an attempt's /tmp"),
         }

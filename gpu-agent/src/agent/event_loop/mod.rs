@@ -42,6 +42,7 @@ use super::health::launch_check::LaunchCheck;
 use super::health::other_agents::OtherAgents;
 use super::health::prolog_epilog::PrologEpilog;
 use super::health::report_queue::HealthReports;
+use super::health::unisolated_gpus::UnisolatedGpus;
 use super::health::unkillable::UnkillableMonitor;
 use super::health::warnings::{self, ClockSkew};
 use super::launch::accounts::Accounts;
@@ -279,6 +280,7 @@ struct Agent {
     uploads: Arc<Uploads>,
     /// Why no job may start here, as found at the agent's start.
     no_jobs: Option<privileges::JobsDisabled>,
+    unisolated: UnisolatedGpus,
 }
 
 impl Agent {

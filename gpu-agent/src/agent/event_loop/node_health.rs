@@ -144,6 +144,7 @@ impl Agent {
             let _ = self.orders.send(LauncherRequest::UnreportedFaults(self.persisted_faults.clone()));
         }
         let without_fault = reply.unwrap_or_default().without_fault;
+        self.unisolated.accept(&without_fault, &self.lane.handle);
         let has_new_fault = |gpu: &String| self.health.unreported_faults().any(|fault| fault.gpu_uuid == *gpu);
         facts::forget(&mut self.facts.gpus, |gpu| without_fault.contains(gpu) && !has_new_fault(gpu));
         self.take_health();
@@ -225,6 +226,7 @@ impl Agent {
             tracing::error!(word, "this node is not accepting new jobs: {why}");
         }
         self.health.passing.unfit = unfit;
+        self.health.awaits_release = self.unisolated.awaits_operator();
         let Some(facts) = self.core.serves().then(|| self.health.next(epoch, boot_ms())).flatten() else { return };
         let TransientState { unfit, troubles: gpus } = self.health.passing.clone();
         let unfit = unfit.map_or("OK".to_owned(), |(word, why)| format!("{word}: {why}"));

@@ -38,6 +38,7 @@ use crate::agent::data_dir::trash::Trash;
 use crate::agent::files::trees::Trees;
 use crate::agent::files::uploads::Uploads;
 use crate::agent::files::versions::Checkpoints;
+use crate::agent::health::borrowed_memory::{self, MemoryLender};
 use crate::agent::health::dir_access::DirAccess;
 use crate::agent::health::driver_upgrade::DriverMonitor;
 use crate::agent::health::gpu_monitor::GpuMonitor;
@@ -46,6 +47,7 @@ use crate::agent::health::launch_check::LaunchCheck;
 use crate::agent::health::other_agents::{OtherAgents, alive_in};
 use crate::agent::health::prolog_epilog::PrologEpilog;
 use crate::agent::health::report_queue::HealthReports;
+use crate::agent::health::unisolated_gpus::UnisolatedGpus;
 use crate::agent::health::unkillable::UnkillableMonitor;
 use crate::agent::health::warnings::ClockSkew;
 use crate::agent::health::{gpu_rescan, gpu_reset, unreported_faults};
@@ -77,6 +79,7 @@ use crate::agent::workers::Workers;
 use crate::agent::{Error, Options, settings};
 use crate::discovery::{BackendError, GpuBackend};
 use crate::ipc::record::Containment;
+use crate::job::temporary_dirs::TemporaryDirs;
 use crate::job::{ares_on_path, environment};
 use crate::shim::deadline_watchdog::Alarm;
 use crate::sys::{cpu_time, descriptors, oom};
@@ -125,6 +128,7 @@ impl Agent {
         let (mut agent, work) = Self::assemble(options, files, lane, directory, machine).await?;
         agent.load_unreported_faults(unreported_faults::read(&agent.identity.dir, &work.boot));
         agent.look_at_gpus(poll_timeout).await;
+        agent.unisolated.quarantine(&mut agent.facts);
         agent.access.check().await;
         agent.label(agent.containers.advertised());
         agent.resume_epilogs(&work.attempts);
@@ -227,6 +231,7 @@ impl Agent {
         let weakly_held = if namespace.is_some() { weakly_held(&attempts, &fence, &boot) } else { BTreeMap::new() };
         let turnover = PrologEpilog::new(&options, &facts.name, backend.clone(), attempts.clone());
         let (numa_of_gpu, rocr) = (hardware.numa_of_gpu(), hardware.rocr.clone());
+        let unisolated = UnisolatedGpus::load(&identity.dir, enforced.unisolated_gpus(&facts.gpus));
         let work = WorkerResources {
             fence,
             attempts,
@@ -296,6 +301,7 @@ impl Agent {
             replication: None,
             uploads,
             no_jobs,
+            unisolated,
             options,
             identity,
             joined,
@@ -329,7 +335,7 @@ impl Agent {
         self.options.shim.first().filter(|_| is_real).map(PathBuf::from)
     }
 
-    /// Starts the launcher and disk GC threads.
+    /// Starts the threads that launch jobs, collect their files and lend them memory.
     fn start_threads(&self, work: WorkerResources) -> Result<(), Error> {
         let WorkerResources { fence, attempts, cpus, boot, key, containment, enforced, .. } = work;
         let WorkerResources { numa_of_gpu, rocr, bus_order, devices, settled, queue, .. } = work;
@@ -358,6 +364,12 @@ impl Agent {
             events: self.senders.events.clone(),
             runtime: self.lane.handle.clone(),
         };
+        let has_private_dirs = enforced.separates_users && matches!(containment, Containment::PidNamespace { .. });
+        if enforced.separates_users {
+            let lender =
+                MemoryLender::new(facts.mem_mib, enforced.limits_memory(), self.shims.clone(), attempts.clone());
+            in_thread("memory", move || lender.run())?;
+        }
         let setup = Setup {
             node_name: facts.name.clone(),
             host: facts.host.clone(),
@@ -373,7 +385,7 @@ impl Agent {
             containment,
             containers: containers::dir_of(&self.identity.dir),
             step_containers: options.step_containers,
-            private_tmp: options.private_tmp,
+            temporary_dirs: has_private_dirs.then(|| TemporaryDirs::find(attempts.root())),
             defaults: options.defaults.clone(),
             enforced,
             numa_of_gpu,
@@ -601,12 +613,12 @@ impl NodeSetup {
         let base = base_v2(&of_groups);
         let containment = privileges::containment(options, base.as_deref(), &of_groups)?;
         say_containment(&containment);
-        settings::check_private_tmp(options, matches!(containment, Containment::PidNamespace { .. }))?;
-        let mut enforced = CgroupSupport::probe(&of_groups, base, &hardware, !devices.facts().is_empty());
-        enforced.limits_shares = options.limit_memory;
+        let separates_users = options.ca.is_some() && geteuid().is_root();
+        let mut enforced =
+            CgroupSupport::probe(&of_groups, base, &hardware, !devices.facts().is_empty(), separates_users);
         if options.ca.is_some()
             && let Err(why) = enforced.mark_ranks()
-            && nix::unistd::geteuid().is_root()
+            && separates_users
         {
             tracing::warn!(
                 why,
@@ -619,6 +631,8 @@ impl NodeSetup {
     /// What the agent registers. `port`: where it serves logs.
     fn facts(&self, options: &Options, identity: &Identity, port: u16) -> v1::MachineFacts {
         let (host, hardware) = (advertised_host(options), &self.hardware);
+        // A simulated node's memory is made up, and no system runs in it.
+        let keeps_memory = self.enforced.separates_users && !hardware.simulated;
         v1::MachineFacts {
             name: self.name.clone(),
             address: environment::join(&host, u32::from(port)),
@@ -629,7 +643,7 @@ impl NodeSetup {
             gpus: hardware.gpus.clone(),
             links: Some(hardware.links.clone()),
             cores_by_numa: hardware.cores_by_numa.clone(),
-            mem_mib: hardware.mem_mib,
+            mem_mib: if keeps_memory { borrowed_memory::offered_mib(hardware.mem_mib) } else { hardware.mem_mib },
             simulated: hardware.simulated,
             kill: self.containment.as_str().to_owned(),
             labels: registration::labels(&options.labels, hardware.nvlink_domain.as_deref(), &hardware.gpus)
@@ -767,11 +781,11 @@ fn say_containment(containment: &Containment) {
         Containment::PidNamespace { .. } => {}
         Containment::Cgroup(_) => tracing::warn!(
             "jobs are contained by cgroups, not PID namespaces (containment `cgroup`): if the agent and a job's \
-             supervisor both die, the job runs until the agent restarts"
+             supervisor both die, the job runs until the agent restarts. Jobs also share /tmp"
         ),
         Containment::Weak => tracing::warn!(
             "jobs are contained by neither PID namespaces nor cgroups (containment `weak`): if the agent and a \
-             job's supervisor both die, processes may be left behind"
+             job's supervisor both die, processes may be left behind. Jobs also share /tmp"
         ),
     }
 }

@@ -111,7 +111,7 @@ fn by_trouble((slot, gpu): (usize, &v1::GpuFacts), why: Option<String>) -> v1::G
     }
 }
 
-fn has_fault(gpu: &v1::GpuFacts) -> bool {
+pub(super) fn has_fault(gpu: &v1::GpuFacts) -> bool {
     gpu.health != "OK" && !is_ours(&gpu.reason)
 }
 

@@ -1,5 +1,6 @@
 //! Node and GPU health: the monitors that keep new jobs away or warn operators, and the queue of their reports.
 
+pub(super) mod borrowed_memory;
 pub(super) mod dir_access;
 pub(super) mod driver_upgrade;
 pub mod facts;
@@ -16,6 +17,7 @@ mod process_owners;
 pub(super) mod prolog_epilog;
 pub(super) mod report_queue;
 pub mod site_checks;
+pub(super) mod unisolated_gpus;
 pub(super) mod unkillable;
 pub(super) mod unreported_faults;
 pub mod warnings;

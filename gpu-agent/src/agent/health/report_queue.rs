@@ -23,6 +23,8 @@ pub struct TransientState {
 #[derive(Default)]
 pub struct HealthReports {
     pub passing: TransientState,
+    /// Reports are repeated, since only their replies tell that an operator has released a GPU.
+    pub awaits_release: bool,
     waiting: Vec<GpuHealthFact>,
     under_way: Option<Vec<GpuHealthFact>>,
     /// The epoch and state of the last report, unless it failed.
@@ -59,7 +61,7 @@ impl HealthReports {
         // A cleared condition is reported twice: an abandoned request or an operator's command may have reinstated it.
         let has_trouble = self.passing != TransientState::default();
         let had_trouble = std::mem::replace(&mut self.had_trouble, has_trouble);
-        self.again = (has_trouble || had_trouble).then_some(now + RESEND_INTERVAL_MS);
+        self.again = (has_trouble || had_trouble || self.awaits_release).then_some(now + RESEND_INTERVAL_MS);
         self.reported = Some((epoch, self.passing.clone()));
         Some(self.under_way.insert(std::mem::take(&mut self.waiting)).clone())
     }

@@ -48,9 +48,9 @@ use crate::agent::stalls::stated::ProgressRule;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, InputMount, Spec, User, Warning};
 use crate::job::self_contained::is_self_contained;
+use crate::job::temporary_dirs::TemporaryDirs;
 use crate::job::{ares_on_path, attachments, environment, other_dirs};
 use crate::shim::isolation::enter_container::DEVICES;
-use crate::shim::isolation::private_tmp;
 use crate::sys::descriptors;
 use crate::sys::disk_space::DiskSpace;
 
@@ -114,7 +114,8 @@ pub struct Setup {
     /// The agent's directory for containers.
     pub containers: PathBuf,
     pub step_containers: bool,
-    pub private_tmp: bool,
+    /// `None` if jobs share them.
+    pub temporary_dirs: Option<TemporaryDirs>,
     pub defaults: NodeDefaults,
     pub enforced: CgroupSupport,
     /// NUMA domain of each GPU, by UUID.
@@ -370,6 +371,7 @@ impl Launcher {
         kept.seen_work = (!launch.body.persist.is_empty()).then(|| self.attempts.persistent_root(&launch.body));
         kept.run.clone_from(&launch.body.run);
         kept.persists_by_default = launch.body.persists_by_default;
+        kept.borrows_memory = self.setup.enforced.lends_memory_to(lease);
         kept.grant = Some(Grant::from_lease(lease));
         kept.user.clone_from(&launch.body.user);
         kept.tenant.clone_from(&launch.body.tenant);
@@ -378,7 +380,7 @@ impl Launcher {
         kept.cpus = cpus.iter().flatten().copied().collect();
         let under_way = self.files.begin("making an attempt's directory", &self.attempts.dir(token));
         self.attempts.make(token, &kept, user).map_err(Fault::node("attempt's directory"))?;
-        if self.setup.private_tmp {
+        if self.setup.temporary_dirs.is_some() {
             self.attempts.make_private_tmp(token, user).map_err(Fault::node("attempt's /tmp"))?;
         }
         if self.setup.step_containers
@@ -520,7 +522,6 @@ impl Launcher {
         limits.devices.extend(setup.devices.denied_files(lease));
         let machine = environment::PartContext {
             step_containers: self.setup.step_containers,
-            private_tmp: setup.private_tmp,
             defaults,
             name: &setup.node_name,
             host: &setup.host,
@@ -547,7 +548,7 @@ impl Launcher {
         let script = attachments::script(body).map(|(name, _)| self.attempts.script(token, name));
         let argv = attachments::command(body, script.as_deref(), rank);
         let runs_anywhere = script.is_none() && is_self_contained(&argv, body.terminal);
-        let spec = Spec {
+        let mut spec = Spec {
             argv,
             env: environment::for_rank(&machine, lease, body, local, known_port),
             cwd: if own_cwd { work.clone() } else { cwd },
@@ -573,7 +574,7 @@ impl Launcher {
             has_amd_gpus: !setup.rocr.is_empty(),
             needs_kfd: !setup.rocr.is_empty() && !lease.gpu_uuids.is_empty(),
             inside: launch.root.as_ref().map(|root| self.inside(token, root, body)),
-            private_tmp: setup.private_tmp.then(|| self.attempts.private_tmp(token)),
+            private_dirs: Vec::new(),
             terminal: attachments::has_terminal(body, rank),
             warning: Warning { signal: u8::try_from(signal).unwrap_or(0), before_ms },
             checkpoint_signal: u8::try_from(launch.lease.checkpoint_signal).unwrap_or(0),
@@ -586,7 +587,9 @@ impl Launcher {
             stall_pattern: body.stall_pattern.clone(),
             attached: attachments::for_rank(lease, body, script, &setup.node_name, rank),
         };
-        private_tmp::check_paths(&spec).map_err(|why| Fault { node: false, why })?;
+        if let Some(dirs) = &setup.temporary_dirs {
+            dirs.make_private(&mut spec, body, &self.attempts.private_tmp(token));
+        }
         let owner = user.filter(|_| setup.accounts.isolates_users());
         let (dir, lock) = self.attempts.make_rank(token, rank, owner).map_err(Fault::node("rank's directory"))?;
         ControlPage::create(&dir.join(record::CONTROL), launch.deadline, launch.open)

@@ -263,6 +263,16 @@ impl Shims {
         }
     }
 
+    /// Has the attempt's ranks killed for the memory that they use beyond its share.
+    pub fn evict_for_memory(&self, token: u64) {
+        for (_, shim) in self.for_attempt(token) {
+            self.pages.write(&shim.dir.clone(), move || {
+                shim.control.evict();
+                shim.wake();
+            });
+        }
+    }
+
     /// Interrupts all ranks for a shutdown. Each shim passes on only the first signal.
     pub fn terminate_all(&self) {
         for shim in self.lock().values() {

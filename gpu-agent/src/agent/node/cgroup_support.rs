@@ -1,16 +1,17 @@
 //! Probes at startup which resource limits cgroups can enforce on this node. Without cgroups jobs run unconstrained,
 //! and the node reports that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use proto::v1;
-use vocabulary::enforcement::{DEFAULT_MEMORY, LIMITED, NOT_LIMITED};
+use vocabulary::enforcement::{DEFAULT_MEMORY, NOT_LIMITED};
 
 use super::hardware::{GpuFiles, Hardware};
+use super::process_ids::ProcessIds;
 use super::systemd_scope;
 use crate::ipc::record::{Containment, DeniedDevices, Group, Limits, Resource};
 use crate::job::rocm;
@@ -29,6 +30,7 @@ const PROFILING_CAPS: [&str; 3] = ["profiler-device", "profiler-context", "trace
 
 /// A limit that is only tried out: more than a node has.
 const PROBE_LIMIT_MIB: u64 = 1 << 30;
+const PROBE_PROCESSES: u64 = 64;
 
 /// A cgroup under which the agent can create children that limit a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +53,8 @@ pub struct CgroupSupport {
     memory: Option<ParentCgroup>,
     cores: Option<ParentCgroup>,
     devices: Option<ParentCgroup>,
+    processes: Option<ParentCgroup>,
+    process_ids: ProcessIds,
     /// From [`base_v2`].
     v2: Option<PathBuf>,
     /// See [`Self::mark_ranks`].
@@ -62,8 +66,8 @@ pub struct CgroupSupport {
     is_amd: bool,
     /// The GPUs have no device files.
     is_simulated: bool,
-    /// Whether a job's memory reservation is enforced even if it requested no memory.
-    pub limits_shares: bool,
+    /// The agent is root in a secure cluster, so jobs are also kept from what they did not ask for.
+    pub separates_users: bool,
 }
 
 /// The directory for groups of v2: one in which memory can be limited, or at least this process's own.
@@ -75,7 +79,13 @@ pub fn base_v2(name: &str) -> Option<PathBuf> {
 impl CgroupSupport {
     /// Probes each mechanism. `name` is unique among the node's agents, and `v2` comes from [`base_v2`]. `has_devices`:
     /// the node has devices other than GPUs.
-    pub fn probe(name: &str, v2: Option<PathBuf>, hardware: &Hardware, has_devices: bool) -> Self {
+    pub fn probe(
+        name: &str,
+        v2: Option<PathBuf>,
+        hardware: &Hardware,
+        has_devices: bool,
+        separates_users: bool,
+    ) -> Self {
         let own = ProcessCgroups::find();
         let cpus: Vec<u32> = hardware.cpus_by_numa.iter().flatten().copied().collect();
         let base = |of: Resource, controller: &str| {
@@ -83,18 +93,22 @@ impl CgroupSupport {
             let v1 = own.v1(controller).map(|dir| ParentCgroup { is_v2: false, dir: dir.to_owned() });
             v2.chain(v1).find(|base| works(of, base, name, &cpus))
         };
+        let processes = if separates_users { base(Resource::Processes, "pids") } else { None };
+        let process_ids = processes.as_ref().map(|parent| ProcessIds::find(&parent.dir, &hardware.cores_by_numa));
         Self {
             name: name.to_owned(),
             memory: base(Resource::Memory, "memory"),
             cores: if cpus.is_empty() { None } else { base(Resource::Cores, "cpuset") },
             devices: if hardware.simulated && !has_devices { None } else { base(Resource::Devices, "devices") },
+            processes,
+            process_ids: process_ids.unwrap_or_default(),
             v2: v2.clone(),
             marks_ranks: false,
             binds: !cpus.is_empty(),
             files: hardware.files.clone(),
             is_amd: !hardware.rocr.is_empty(),
             is_simulated: hardware.simulated,
-            limits_shares: false,
+            separates_users,
         }
     }
 
@@ -108,6 +122,24 @@ impl CgroupSupport {
         entered
     }
 
+    pub fn limits_memory(&self) -> bool {
+        self.memory.is_some()
+    }
+
+    /// Whether the attempt has no limit of its own, and is held to the memory that no other has reserved.
+    pub fn lends_memory_to(&self, lease: &v1::DesiredLease) -> bool {
+        self.separates_users && lease.mem_limit_mib == 0
+    }
+
+    /// The UUIDs of the GPUs whose jobs could open other users' GPUs.
+    pub fn unisolated_gpus(&self, gpus: &[v1::GpuFacts]) -> BTreeSet<String> {
+        if !self.separates_users || self.is_simulated {
+            return BTreeSet::new();
+        }
+        let is_isolated = |gpu: &v1::GpuFacts| self.devices.is_some() && self.files.contains_key(&gpu.uuid);
+        gpus.iter().filter(|gpu| !is_isolated(gpu)).map(|gpu| gpu.uuid.clone()).collect()
+    }
+
     /// The enforcement mechanism for each resource, as the registration names it.
     pub fn mechanisms(&self) -> impl Iterator<Item = (String, String)> {
         let word = |base: &Option<ParentCgroup>, without| base.as_ref().map_or(without, ParentCgroup::word);
@@ -116,16 +148,21 @@ impl CgroupSupport {
             ("memory", word(&self.memory, "watched")),
             ("cores", cores),
             ("devices", word(&self.devices, "open")),
-            (DEFAULT_MEMORY, if self.limits_shares { LIMITED } else { NOT_LIMITED }),
+            (DEFAULT_MEMORY, NOT_LIMITED),
         ];
-        all.into_iter().map(|(resource, means)| (resource.to_owned(), means.to_owned()))
+        let processes = self.separates_users.then(|| ("processes", word(&self.processes, "open")));
+        all.into_iter().chain(processes).map(|(resource, means)| (resource.to_owned(), means.to_owned()))
     }
 
     /// The limits for a rank of this lease. `numbered`: it selects its GPUs by index.
     pub fn limits(&self, lease: &v1::DesiredLease, rank: u32, containment: &Containment, numbered: bool) -> Limits {
         let name = format!("{}-{}-{rank}", self.name, lease.token);
-        let all =
-            [(Resource::Memory, &self.memory), (Resource::Cores, &self.cores), (Resource::Devices, &self.devices)];
+        let all = [
+            (Resource::Memory, &self.memory),
+            (Resource::Cores, &self.cores),
+            (Resource::Devices, &self.devices),
+            (Resource::Processes, &self.processes),
+        ];
         let group = |(of, base): (Resource, &Option<ParentCgroup>)| {
             let ParentCgroup { is_v2, dir } = base.as_ref()?;
             let path = match containment {
@@ -138,11 +175,10 @@ impl CgroupSupport {
         let closes = self.devices.is_some() && !self.is_simulated;
         let devices = if closes { self.closed(&lease.gpu_uuids) } else { Vec::new() };
         Limits {
-            mem_mib: match lease.mem_limit_mib {
-                0 if self.limits_shares => lease.mem_mib / u64::from(lease.ranks.max(1)),
-                requested => requested,
-            },
-            must_close: numbered && !lease.gpu_uuids.is_empty() && !devices.is_empty(),
+            mem_mib: lease.mem_limit_mib,
+            share_mib: if self.lends_memory_to(lease) { lease.mem_mib.div_ceil(lease.ranks.max(1).into()) } else { 0 },
+            processes: self.process_ids.per_rank(lease),
+            must_close: (numbered || self.separates_users) && !lease.gpu_uuids.is_empty() && !devices.is_empty(),
             devices,
             groups: all.into_iter().filter_map(group).collect(),
             is_marked: self.marks_ranks,
@@ -173,7 +209,7 @@ impl CgroupSupport {
 fn works(of: Resource, base: &ParentCgroup, name: &str, cpus: &[u32]) -> bool {
     let group = Group { of, is_v2: base.is_v2, path: base.dir.join(format!("{name}-probe")) };
     let devices = vec![DeniedDevices::all_except(NVIDIA_MAJOR, Vec::new(), Vec::new())];
-    let limits = Limits { mem_mib: PROBE_LIMIT_MIB, devices, ..Limits::default() };
+    let limits = Limits { mem_mib: PROBE_LIMIT_MIB, processes: PROBE_PROCESSES, devices, ..Limits::default() };
     let held = apply_limit(&group, &limits, cpus).map_err(|error| error.to_string());
     let works = held.and_then(|()| enter(&group.path));
     cgroups::remove(&group.path);
@@ -273,9 +309,20 @@ mod tests {
         let mechanisms: Vec<String> =
             mechanisms.into_iter().map(|(resource, means)| format!("{resource} {means}")).collect();
         assert_eq!(mechanisms, ["memory cgroup1", "cores pinned", "devices cgroup2", "default_memory open"]);
-        let without = CgroupSupport { limits_shares: true, ..CgroupSupport::default() };
+        let without = CgroupSupport { separates_users: true, ..CgroupSupport::default() };
         let without: Vec<String> = without.mechanisms().map(|(_, means)| means).collect();
-        assert_eq!(without, ["watched", "open", "open", "limited"]);
+        assert_eq!(without, ["watched", "open", "open", "open", "open"]);
+    }
+
+    #[test]
+    fn a_real_gpu_is_isolated_only_with_a_device_filter_that_knows_its_files() {
+        let gpus = ["GPU-a", "GPU-b"].map(|uuid| v1::GpuFacts { uuid: uuid.into(), ..Default::default() });
+        let unisolated = |support: CgroupSupport| Vec::from_iter(support.unisolated_gpus(&gpus));
+        let secure = || CgroupSupport { separates_users: true, ..enforced() };
+        assert_eq!(unisolated(secure()), ["GPU-b"]);
+        assert_eq!(unisolated(CgroupSupport { devices: None, ..secure() }), ["GPU-a", "GPU-b"]);
+        assert!(unisolated(CgroupSupport { is_simulated: true, ..secure() }).is_empty());
+        assert!(unisolated(enforced()).is_empty());
     }
 
     #[test]

@@ -5,5 +5,6 @@ pub mod custom_devices;
 pub mod hardware;
 pub mod known_gpus;
 pub mod privileges;
+mod process_ids;
 mod systemd_scope;
 pub mod systemd_settings;

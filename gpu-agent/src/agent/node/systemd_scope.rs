@@ -32,9 +32,13 @@ pub fn find(own: &Path, name: &str) -> Option<PathBuf> {
         false => own.to_owned(),
     };
     let control = |controller: &str| fs::write(base.join("cgroup.subtree_control"), controller).is_ok();
-    let has_memory = control("+memory");
+    // A group with processes accepts the other two, and no process could then enter a group below it.
+    if !control("+memory") {
+        return None;
+    }
     control("+cpuset");
-    has_memory.then_some(base)
+    control("+pids");
+    Some(base)
 }
 
 /// The service's sibling scope, if the agent may create one. If the service has a limit, that is meant to cover its

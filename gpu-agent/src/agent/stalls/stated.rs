@@ -34,6 +34,9 @@ pub struct ProgressRule {
     mounted_work: Option<PathBuf>,
     #[serde(default = "old_own_dir")]
     own_dir: PathBuf,
+    /// The directories of which the attempt has its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    private_dirs: Vec<PathBuf>,
 }
 
 /// Earlier releases had one mount point.
@@ -55,6 +58,12 @@ impl ProgressRule {
             in_container: spec.inside.is_some(),
             mounted_work: spec.mounted_work.clone(),
             own_dir: spec.own_dir.clone(),
+            private_dirs: spec
+                .private_dirs
+                .iter()
+                .flat_map(|dir| dir.aliases.iter().chain([&dir.path]))
+                .cloned()
+                .collect(),
         };
         atomic_file::write_private(&rank_dir.join(RULE), &serde_json::to_vec(&rule)?, Durability::Unsynced)
     }
@@ -93,10 +102,11 @@ impl FileWatch {
     pub fn add<'a>(&mut self, rule: &ProgressRule, main_pid: i32, counters: impl Iterator<Item = &'a Counter>) {
         self.pattern.clone_from(&rule.pattern);
         let main = Path::new(PROC).join(main_pid.to_string());
-        let root = if rule.in_container { main.join("root") } else { "/".into() };
+        let is_private = |path: &Path| rule.in_container || rule.private_dirs.iter().any(|dir| path.starts_with(dir));
         let on_host = |path: &Path| match (&rule.mounted_work, path.strip_prefix(&rule.own_dir)) {
             (Some(work), Ok(rest)) => work.join(rest),
-            _ => root.join(path.strip_prefix("/").unwrap_or(path)),
+            _ if is_private(path) => main.join("root").join(path.strip_prefix("/").unwrap_or(path)),
+            _ => Path::new("/").join(path),
         };
         let mut watch = |path: PathBuf, descriptor| {
             if self.files.len() < MAX_PATHS {

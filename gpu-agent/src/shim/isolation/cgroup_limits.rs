@@ -15,6 +15,7 @@ fn needed<'a>(limits: &'a Limits, cpus: &'a [u32]) -> impl Iterator<Item = &'a G
         Resource::Memory => true,
         Resource::Cores => !cpus.is_empty(),
         Resource::Devices => !limits.devices.is_empty(),
+        Resource::Processes => limits.processes > 0,
     })
 }
 
@@ -57,16 +58,20 @@ pub fn apply_limit(group: &Group, limits: &Limits, cpus: &[u32]) -> io::Result<(
         (Resource::Cores, is_v2) => bind(path, is_v2, cpus),
         (Resource::Devices, true) => device_filter::filter(path, &limits.devices),
         (Resource::Devices, false) => device_filter::deny(path, &limits.devices),
+        (Resource::Processes, _) => fs::write(path.join("pids.max"), limits.processes.to_string()),
     }
 }
 
-fn limit_memory(group: &Path, is_v2: bool, bytes: u64) -> io::Result<()> {
+/// Sets or changes the limit.
+pub fn limit_memory(group: &Path, is_v2: bool, bytes: u64) -> io::Result<()> {
     let write = |file: &str, value: u64| fs::write(group.join(file), value.to_string());
     if is_v2 {
         write("memory.max", bytes)?;
         // Swap must not circumvent the limit. Some kernels lack this file.
         let _ = write("memory.swap.max", 0);
     } else {
+        // The limit with swap must never be the lower one, so it rises first and falls last.
+        let _ = write("memory.memsw.limit_in_bytes", bytes);
         write("memory.limit_in_bytes", bytes)?;
         let _ = write("memory.memsw.limit_in_bytes", bytes);
     }

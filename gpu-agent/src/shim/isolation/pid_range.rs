@@ -1,4 +1,4 @@
-//! Gives each PID namespace of a machine its own range of PIDs. Jobs share /tmp and /dev/shm, where programs such as Open MPI
+//! Gives each PID namespace of a machine its own range of PIDs. Jobs may share /tmp and /dev/shm, where programs such as Open MPI
 //! name files by PID, and every new namespace would count from 1.
 //!
 //! Init of a namespace reserves a slot by binding an abstract Unix socket. So the reservation holds across agent restarts and

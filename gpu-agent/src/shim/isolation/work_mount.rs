@@ -79,7 +79,7 @@ fn open_without_links(path: &Path) -> io::Result<File> {
     if file.metadata()?.is_symlink() { Err(Errno::LOOP.into()) } else { Ok(file) }
 }
 
-fn fd_path(file: &File) -> PathBuf {
+pub(super) fn fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 

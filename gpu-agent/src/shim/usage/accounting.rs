@@ -22,15 +22,19 @@ pub(super) const MAX_SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// Delay before the first cgroup sample. Later intervals are half the rank's age, so short ranks are measured too.
 pub(super) const FIRST_SAMPLE_DELAY_MS: u64 = 250;
 /// Sampling takes at most 1/N of the time, since the kernel walks all memory of large processes.
-pub(super) const DUTY_CYCLE_DIVISOR: u64 = 20;
+pub(crate) const DUTY_CYCLE_DIVISOR: u64 = 20;
 /// cgroup v1 reports peak usage, but not whether the limit was hit.
 const LIMIT_MARGIN_BYTES: u64 = 1 << 20;
 
 pub struct UsageTracker {
     /// In bytes; 0 = none.
     limit: u64,
+    /// In bytes, if the rank borrows what it uses beyond this; else 0.
+    share: u64,
     /// The group that counts the rank's memory.
     group: Option<Group>,
+    /// The group that limits its processes.
+    process_group: Option<Group>,
     /// The highest sampled usage, in bytes.
     peak: u64,
     is_over: bool,
@@ -44,10 +48,39 @@ impl UsageTracker {
     pub fn new(limit_mib: u64, held: &[Group]) -> Self {
         let limit = limit_mib.saturating_mul(1 << 20);
         let group = held.iter().find(|group| group.of == Resource::Memory).cloned();
-        let mut gauge =
-            Self { limit, group, peak: 0, is_over: false, is_reported: false, began: boot_ms(), next_sample_at: None };
+        let process_group = held.iter().find(|group| group.of == Resource::Processes).cloned();
+        let mut gauge = Self {
+            limit,
+            share: 0,
+            group,
+            process_group,
+            peak: 0,
+            is_over: false,
+            is_reported: false,
+            began: boot_ms(),
+            next_sample_at: None,
+        };
         gauge.next_sample_at = gauge.wait(0, 0).map(|wait| gauge.began + wait);
         gauge
+    }
+
+    pub fn with_share(self, share_mib: u64) -> Self {
+        Self { share: share_mib.saturating_mul(1 << 20), ..self }
+    }
+
+    /// Call it before the rank is killed for the memory that its attempt has borrowed. Returns false if that is known.
+    pub fn record_eviction(&mut self) -> bool {
+        if self.is_over {
+            return false;
+        }
+        self.sample();
+        self.is_over = true;
+        true
+    }
+
+    /// Whether a fork has failed at the rank's limit on processes.
+    pub fn has_hit_process_limit(&self) -> bool {
+        self.process_group.as_ref().and_then(|group| number(group, "pids.events", "max")).is_some_and(|times| times > 0)
     }
 
     /// When the next sample is due, in ms of CLOCK_BOOTTIME; `None` if sampling is unnecessary.
@@ -121,6 +154,9 @@ impl UsageTracker {
         }
         let peak = self.peak.max(largest).min(most).max(if self.is_over { self.limit } else { 0 });
         let oom_killed = self.is_over || self.oom_kills().is_some_and(|killed| killed > 0);
+        // The kernel kills a borrower at a limit that the agent keeps changing, and first of all on a full node.
+        let has_hit_limit = || self.group.as_ref().is_some_and(|group| is_starved(group, self.share));
+        self.is_over |= self.share > 0 && oom_killed && (peak > self.share || has_hit_limit());
         ResourceUsage {
             peak_mib: peak.div_ceil(1 << 20),
             cpu_ms: user_cpu_ms + system_cpu_ms,
@@ -157,7 +193,7 @@ fn number(group: &Group, file: &str, name: &str) -> Option<u64> {
     field(&kernel_text::read(group.path.join(file)).ok()?, name)
 }
 
-pub(super) fn in_use(group: &Group) -> u64 {
+pub(crate) fn in_use(group: &Group) -> u64 {
     let names = if group.is_v2 { ["anon", "shmem"] } else { ["total_rss", "total_shmem"] };
     let stat = kernel_text::read(group.path.join("memory.stat")).unwrap_or_default();
     names.iter().filter_map(|name| field(&stat, name)).sum()

@@ -1,5 +1,5 @@
 //! Memory and CPU accounting of ranks and of srun's tasks.
 
-pub(super) mod accounting;
+pub(crate) mod accounting;
 pub mod sample;
 pub(super) mod task_meter;

@@ -47,7 +47,7 @@ impl ProcessTable {
     }
 }
 
-fn memory_group(dir: &Path) -> Option<Group> {
+pub(crate) fn memory_group(dir: &Path) -> Option<Group> {
     let path = record::groups(dir).into_iter().find(|path| path.join("memory.stat").exists())?;
     Some(Group { of: Resource::Memory, is_v2: path.join("memory.current").exists(), path })
 }

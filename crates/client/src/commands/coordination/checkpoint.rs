@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response, VersionRequest};
 use job_runtime::variables::{ATTEMPT_DIR, PRIVATE_DIRS};
-use job_runtime::work_mount;
+use job_runtime::{mountinfo, work_mount};
 use nix::sys::signal::{SigSet, SigmaskHow};
 use proto::{reason, v1};
 use vocabulary::checkpoint::check_path;
@@ -151,7 +151,13 @@ fn not_copied(path: &str) -> Failure {
 fn refuse_private(path: &Path) -> Result<(), Failure> {
     let private = std::env::var(PRIVATE_DIRS).unwrap_or_default();
     let Some(dir) = private.split_terminator(':').find(|dir| path.starts_with(dir)) else { return Ok(()) };
-    let cause = format!("this node has private-tmp, so {dir} is deleted when the attempt ends");
+    // The node's entries that the job names are mounted in it, and stay.
+    let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let is_below_dir = |point: &Path| point.starts_with(dir) && point != Path::new(dir);
+    if mountinfo::parse(&mounts).any(|mount| path.starts_with(&mount.point) && is_below_dir(&mount.point)) {
+        return Ok(());
+    }
+    let cause = format!("{dir} is the job's own, and is deleted when the attempt ends");
     Err(Failure::usage(format!("{} was not recorded: {cause}", path.display()))
         .advise("save checkpoints in the job's own directory, or on shared storage"))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api_model::view;
 use proto::{Client, reason, v1};
+use vocabulary::enforcement::NOT_ISOLATED;
 use vocabulary::text::gpu_repair_advice;
 use vocabulary::text::memory_available;
 use vocabulary::{Cause, GpuHealth, NodeState};
@@ -301,7 +302,7 @@ fn still_out(node: &v1::Node) -> Option<String> {
 fn needs_repair(gpu: &v1::Gpu) -> bool {
     match gpu.cause() {
         v1::GpuCause::Xid => gpu.health == GpuHealth::Quarantined || gpu.health == GpuHealth::DrainWhenIdle,
-        v1::GpuCause::Agent => gpu.health == GpuHealth::Quarantined,
+        v1::GpuCause::Agent => gpu.health == GpuHealth::Quarantined && !gpu.reason.starts_with(NOT_ISOLATED),
         v1::GpuCause::Operator | v1::GpuCause::Reset | v1::GpuCause::Left | v1::GpuCause::Unspecified => false,
     }
 }

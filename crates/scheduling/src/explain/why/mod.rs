@@ -19,6 +19,7 @@ use statemachine::record::{Claim, Gpu, GpuHealth, Job, Node, NodeAdmin};
 use statemachine::spec::Shape;
 use statemachine::tenants::budget::Budgets;
 use statemachine::{JobId, NodeId, State, TaskKey};
+use vocabulary::enforcement::NOT_ISOLATED;
 use vocabulary::text::gpu_repair_advice;
 
 use super::protected_victims::ProtectionExpiry;
@@ -382,7 +383,8 @@ fn unhealthy_gpus_note(node: &Node, shape: &Shape) -> Option<String> {
         format!("{gpus} {} {}: {why}", slots.join(", "), health.name())
     };
     let faults: Vec<String> = faults.iter().map(describe).collect();
-    let has_failed = |gpu: &Gpu| gpu.is_faulty() && !node.withheld.contains_key(&gpu.uuid);
+    let has_failed =
+        |gpu: &Gpu| gpu.is_faulty() && !node.withheld.contains_key(&gpu.uuid) && !gpu.reason.starts_with(NOT_ISOLATED);
     let then =
         if node.gpus.iter().any(has_failed) { format!("; {}", gpu_repair_advice(&node.name)) } else { String::new() };
     Some(format!("{} has too few healthy GPUs: {}{then}", node.name, faults.join("; ")))
