@@ -7,5 +7,6 @@ mod clock_skew;
 mod job_ports;
 mod job_role;
 mod key_rotation;
+mod neighbours;
 mod operators;
 pub mod ports;

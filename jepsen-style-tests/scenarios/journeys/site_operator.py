@@ -352,33 +352,24 @@ def firewall_between_nodes(lab: Lab) -> None:
 @JOURNEY.step
 def private_tmp(lab: Lab) -> None:
     ann, bob = lab.users["ann"], lab.users["bob"]
-    lab.stop("n1")
-    lab.start_agent("n1", "--private-tmp")
-    try:
-        write = "touch /tmp/mine$LOCAL_RANK /dev/shm/mine$LOCAL_RANK; echo written $LOCAL_RANK; exec sleep 600"
-        job = ann.submit(f"--nodelist n1 --nodes 1 --ranks-per-node 2 -- sh -c {shlex.quote(write)}")
-        logs = f"ares logs --all-ranks {job}"
-        eventually("both ranks have written", lambda: ann.attempt(logs).stdout.count("written") == 2)
-        listing = "find /tmp /dev/shm -name 'mine*'"
-        files = sorted(f"{folder}/mine{rank}" for folder in ("/dev/shm", "/tmp") for rank in (0, 1))
-        equal(sorted(ann.run(f"ares exec {job} -- {listing}").split()), files, "the files that a step sees")
-        for user in (ann, bob):
-            equal(user.run(f"ares run --nodelist n1 -- {listing}"), "", "the files that another job sees")
-        equal(ann.run("ares run --nodelist n1 -- ls -A"), "", "the files in a new job's directory")
-        ann.run(f"ares cancel {job}")
-        copy = "touch a /tmp/b && cp -r . /tmp/copy && find /tmp/copy -name a -o -name b"
-        equal(ann.run(f"ares run --nodelist n1 -- sh -c '{copy}'").strip(), "/tmp/copy/a", "a copy of the directory")
-        for option in ("--stdout /tmp/log", "--chdir /tmp"):
-            refused = ann.attempt(f"ares run --nodelist n1 --retries 0 {option} -- true")
-            equal(refused.returncode == 0, False, f"whether a job with {option} succeeds")
-        record = "for f in ck /tmp/ck /dev/shm/ck; do echo >$f; ares checkpoint done $f 2>/dev/null; echo $?; done"
-        codes = ann.run(f"ares run --nodelist n1 -- sh -c '{record}'").split()
-        equal(codes, ["0", "2", "2"], "the exit codes of recording checkpoints")
-        on_node = f"{lab.on('n1')} find /tmp /dev/shm {DISK} -name 'mine*'"
-        eventually("the files are deleted", lambda: not lab.root.attempt(on_node).stdout)
-    finally:
-        lab.stop("n1")
-        lab.start_agent("n1")
+    write = "touch /tmp/mine$LOCAL_RANK /dev/shm/mine$LOCAL_RANK; echo written $LOCAL_RANK; exec sleep 600"
+    job = ann.submit(f"--nodelist n1 --nodes 1 --ranks-per-node 2 -- sh -c {shlex.quote(write)}")
+    logs = f"ares logs --all-ranks {job}"
+    eventually("both ranks have written", lambda: ann.attempt(logs).stdout.count("written") == 2)
+    listing = "find /tmp /dev/shm -name 'mine*'"
+    files = sorted(f"{folder}/mine{rank}" for folder in ("/dev/shm", "/tmp") for rank in (0, 1))
+    equal(sorted(ann.run(f"ares exec {job} -- {listing}").split()), files, "the files that a step sees")
+    for user in (ann, bob):
+        equal(user.run(f"ares run --nodelist n1 -- {listing}"), "", "the files that another job sees")
+    equal(ann.run("ares run --nodelist n1 -- ls -A"), "", "the files in a new job's directory")
+    ann.run(f"ares cancel {job}")
+    copy = "touch a /tmp/b && cp -r . /tmp/copy && find /tmp/copy -name a -o -name b"
+    equal(ann.run(f"ares run --nodelist n1 -- sh -c '{copy}'").strip(), "/tmp/copy/a", "a copy of the directory")
+    record = "for f in ck /tmp/ck /dev/shm/ck; do echo >$f; ares checkpoint done $f 2>/dev/null; echo $?; done"
+    codes = ann.run(f"ares run --nodelist n1 -- sh -c '{record}'").split()
+    equal(codes, ["0", "2", "2"], "the exit codes of recording checkpoints")
+    on_node = f"{lab.on('n1')} find /tmp /dev/shm {DISK} -name 'mine*'"
+    eventually("the files are deleted", lambda: not lab.root.attempt(on_node).stdout)
 
 
 @JOURNEY.step

@@ -5,13 +5,15 @@ mod recording;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 
 use gpu_agent::agent::health::facts;
 use gpu_agent::agent::health::gpu_monitor::GpuMonitor;
 use gpu_agent::discovery::{self, GpuBackend};
 use test_cluster::wait;
 
-use crate::harness::{Cluster, Running, SOON, account, ares, run};
+use crate::harness::{Cluster, Running, SOON, account, ares, run, skipped};
+use crate::security::accounts::with;
 use recording::{Recording, recorded};
 
 /// What an agent that starts now finds, as `SLOT CODE`.
@@ -93,6 +95,53 @@ fn jobs_on_healthy_gpus_survive_a_start_with_a_lost_gpu_or_a_hung_driver() {
     assert_eq!(cluster.nodes()[0].epoch, registered.epoch, "known GPUs return without a restart");
     finish();
     cluster.ares(&["wait", &bystander]).ok();
+}
+
+#[test]
+fn gpus_that_a_secure_node_cannot_isolate_take_no_job_until_an_operator_accepts_that() {
+    const PREPARE: &str = r#"mount -t tmpfs -o ro none /sys/fs/cgroup &&
+        mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#;
+    let node = Recording::with_gpus(2);
+    let boot_id = node.root().join("boot_id");
+    fs::write(&boot_id, "00000000-0000-0000-0000-000000000001\n").unwrap();
+    let without_cgroups = |program: &str| {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", PREPARE]).arg(&boot_id).arg(program);
+        command
+    };
+    if !without_cgroups("true").status().is_ok_and(|status| status.success()) {
+        return skipped("a node without a device filter: needs root and mount namespaces");
+    }
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    let start = |cluster: &mut Cluster| {
+        let epoch = |cluster: &Cluster| cluster.nodes().first().map(|node| node.epoch);
+        let before = epoch(cluster);
+        let mut agent = ares(&["agent", "--name", "n1", "--allow-root-jobs", "--containers", "off"]);
+        agent.args(["--join-token", &cluster.token, "--server", &cluster.servers[0]]).env("ARES_CA", &cluster.ca);
+        agent.arg("--dir").arg(cluster.path("n1")).env("LD_LIBRARY_PATH", node.root());
+        cluster.run_agent("n1", with(without_cgroups(env!("CARGO_BIN_EXE_ares")), &agent));
+        cluster.until("the agent has registered", |cluster| epoch(cluster) != before);
+    };
+    start(&mut cluster);
+    await_health(&cluster, &["QUARANTINED"; 2]);
+    let waiting = cluster.submit(&["--gpus", "2"], "true");
+    cluster.ares(&["run", "--", "true"]).ok();
+    cluster.ares(&["nodes"]).ok().shows(&["NOT_ISOLATED", "ares node resume n1 --gpus"]);
+    cluster.ares(&["why", &waiting]).ok().shows(&["NOT_ISOLATED", "ares node resume n1 --gpus"]);
+
+    cluster.ares(&["gpu", "release", "n1:1"]).ok();
+    cluster.kill_agent("n1");
+    start(&mut cluster);
+    await_health(&cluster, &["QUARANTINED", "OK"]);
+    cluster.ares(&["node", "resume", "n1", "--gpus"]).ok();
+    cluster.ares(&["wait", &waiting]).ok();
+    // The cluster forgets a release when the node boots.
+    let accepted = |cluster: &Cluster| fs::read_to_string(cluster.path("n1/accepted-gpus")).unwrap_or_default();
+    cluster.until("the agent has recorded both", |cluster| accepted(cluster).lines().count() == 2);
+    cluster.kill_agent("n1");
+    fs::write(&boot_id, "00000000-0000-0000-0000-000000000002\n").unwrap();
+    start(&mut cluster);
+    await_health(&cluster, &["OK"; 2]);
 }
 
 #[test]
