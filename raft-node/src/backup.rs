@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, TryStreamExt};
-use proto::{Client, Secret, v1};
+use proto::v1::snapshot_part::What;
+use proto::{Client, Failure, Secret, error, reason, v1};
 use serde::Serialize;
 use statemachine::record::LogPosition;
 use statemachine::storage::{self, RestoreOptions, Snapshot, StorageError};
@@ -32,6 +33,10 @@ pub use crate::auth::ca_key::is_awaited as awaits_key;
 
 /// 2026-01-01 in Unix ms. Generations count minutes from here.
 const EPOCH_MS: i64 = 1_767_225_600_000;
+
+/// A backup leaves this much of its disk free, or a tenth of a small one. A node takes no jobs with half as much.
+const RESERVED_BYTES: u64 = 2 << 30;
+const RESERVED_FILES: u64 = 10_000;
 
 /// In a replica's directory: when `ares backup rotate` last succeeded on its host, in Unix seconds.
 pub const LAST_BACKUP_FILE: &str = "last-backup";
@@ -66,6 +71,8 @@ pub enum BackupError {
     Io { doing: &'static str, path: PathBuf, source: std::io::Error },
     #[error("the backup arrived incomplete: {}", .0.message())]
     Broken(Status),
+    #[error("{}: the backup does not fit: {}", path.display(), refusal.message())]
+    NoRoom { path: PathBuf, refusal: Status },
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error("{} belongs to replica {replica} of cluster {cluster}: restore into a new directory", dir.display())]
@@ -102,18 +109,32 @@ pub async fn receive(
     staging.push(".unfinished");
     let staging = PathBuf::from(staging);
     let mut ca = None;
-    let parts = parts.inspect_ok(|part| ca = part.ca.parse().ok());
-    let received = transfer::receive_files(&staging, parts).await.map_err(BackupError::Broken);
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let incomplete = |status: Status| {
+        if Failure::from(status.clone()).reason == reason::DISK_FULL.name {
+            return BackupError::NoRoom { path: parent.to_owned(), refusal: status };
+        }
+        BackupError::Broken(status)
+    };
+    let mut state_bytes = 0;
+    let parts = parts.inspect_ok(|part| ca = part.ca.parse().ok()).map(|part| {
+        if let Ok(v1::SnapshotPart { what: Some(What::Chunk(chunk)), .. }) = &part {
+            state_bytes += chunk.data.len() as u64;
+            check_room(parent, chunk.data.len() as u64, state_bytes)?;
+        }
+        part
+    });
+    let received = transfer::receive_files(&staging, parts).await.map_err(incomplete);
     let moved = async {
         let files = received?;
         // The backup contains the jobs' environment variables.
         close_to_others(files.dir())?;
         let state = Snapshot::kept_at(files.dir())?.load()?;
-        uploads::backup::save(client, &state, files.dir()).await.map_err(BackupError::Broken)?;
+        let check_upload_fits = |bytes| check_room(parent, bytes, state_bytes);
+        uploads::backup::save(client, &state, files.dir(), check_upload_fits).await.map_err(incomplete)?;
         server::keep_old_token(files.dir(), join_token)?;
         ca_key::note_copied(files.dir(), ca).map_err(io_error("note the CA in", path))?;
         std::fs::rename(files.dir(), path).map_err(io_error("rename to", path))?;
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         std::fs::File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error("sync", parent))?;
         Ok(Snapshot::kept_at(path)?)
     }
@@ -121,6 +142,26 @@ pub async fn receive(
     // Ignore cleanup errors, which would hide the original one.
     let _ = std::fs::remove_dir_all(&staging);
     moved
+}
+
+/// Refuses to write `bytes` more to the disk of `dir` unless that leaves enough for a replica, which may share it: the
+/// reserve, and room for another snapshot and image of a state of `state_bytes`.
+fn check_room(dir: &Path, bytes: u64, state_bytes: u64) -> Result<(), Status> {
+    // Writing reports a directory that is missing.
+    let Ok(disk) = rustix::fs::statvfs(dir) else { return Ok(()) };
+    // Some network file systems report no size.
+    if disk.f_blocks == 0 {
+        return Ok(());
+    }
+    let reserved = RESERVED_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 10) + 2 * state_bytes;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes.saturating_add(reserved) {
+        let what = format!("it must leave {} MiB of the disk free", reserved.div_ceil(1 << 20));
+        return Err(error::refusal(reason::DISK_FULL, what));
+    }
+    if disk.f_favail < RESERVED_FILES.min(disk.f_files / 10) {
+        return Err(error::refusal(reason::DISK_FULL, "the disk has too few inodes left"));
+    }
+    Ok(())
 }
 
 pub(crate) fn close_to_others(dir: &Path) -> Result<(), BackupError> {

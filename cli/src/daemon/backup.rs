@@ -50,7 +50,8 @@ enum Verb {
     /// Add a verified backup to a directory, then delete the oldest; ares-backup.timer runs this
     #[command(after_help = "\
 Run it on a replica's host, as the replica's account. The backup includes the
-CA key of a secure cluster. If saving or verifying fails, nothing is deleted.")]
+CA key of a secure cluster. It never fills the disk: if it does not fit, the
+oldest backups make room, but the newest stays. Other failures delete nothing.")]
     Rotate {
         /// Existing directory for the backups. Keep it private: they grant full admin access
         path: PathBuf,
@@ -179,15 +180,19 @@ fn rotate(backups: &Path, keep: u16, replica_dir: Option<PathBuf>, mut global: G
     let client = client_of(&global, &join_token, ca)?;
     let now = jiff::Timestamp::now();
     let rotation = Rotation { dir: backups, cluster_id: &global.cluster_id, keep: keep.into() };
-    let (path, deleted) = rotation.add(now, |path| {
+    let save = |path: &Path| {
         download(&client, path, &join_token)?;
         if ca.is_some() {
             let key = replica_dir.join(CA_KEY);
             backup_key::add(path, &std::fs::read(&key).map_err(|error| file_error(&key, &error))?)?;
-            backup_key::load(path)?;
         }
+        Ok(())
+    };
+    let verify = |path: &Path| {
+        backup_key::load(path)?;
         backup::inspect(path).map(drop).map_err(failure)
-    })?;
+    };
+    let (path, deleted) = rotation.add(now, save, verify)?;
     let record = replica_dir.join(backup::LAST_BACKUP_FILE);
     atomic_file::write(&record, format!("{}\n", now.as_second()).as_bytes(), DEFAULT_MODE, Durability::Full)
         .map_err(|error| file_error(&record, &error))?;

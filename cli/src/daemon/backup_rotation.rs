@@ -1,5 +1,5 @@
 //! Keeps the newest backups of a cluster in one directory. Only a verified backup gets a name there, and old ones are
-//! deleted only after that.
+//! deleted only after that, or to make room while a newer one is intact.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -9,6 +9,7 @@ use client::exit::{CONFLICT, FAILURE, Failure};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use job_runtime::atomic_file;
+use proto::reason::DISK_FULL;
 
 const LOCK_FILE: &str = ".lock";
 /// Holds what is being written or deleted, so that an interrupted run leaves nothing that looks like a backup.
@@ -25,11 +26,12 @@ pub struct Rotation<'a> {
 }
 
 impl Rotation<'_> {
-    /// Adds the backup that `save_and_verify` creates. Returns its path, and those of the deleted ones.
+    /// Adds the backup that `save` creates. Returns its path, and those of the deleted ones.
     pub fn add(
         &self,
         now: Timestamp,
-        save_and_verify: impl FnOnce(&Path) -> Result<(), Failure>,
+        save: impl Fn(&Path) -> Result<(), Failure>,
+        verify: impl Fn(&Path) -> Result<(), Failure>,
     ) -> Result<(PathBuf, Vec<PathBuf>), Failure> {
         let _lock = self.lock()?;
         let work = self.dir.join(WORK_DIR);
@@ -38,9 +40,39 @@ impl Rotation<'_> {
         }
         fs::create_dir(&work).map_err(at(&work))?;
         let new = work.join("new");
-        let added = save_and_verify(&new).and_then(|()| self.publish(&new, now, &work));
+        let added = self.save_making_room(&new, &work, save, &verify).and_then(|mut deleted| {
+            verify(&new)?;
+            let (path, expired) = self.publish(&new, now, &work)?;
+            deleted.extend(expired);
+            Ok((path, deleted))
+        });
         let cleaned = fs::remove_dir_all(&work).map_err(at(&work));
         added.and_then(|paths| cleaned.map(|()| paths))
+    }
+
+    /// Deletes the oldest backups until the new one fits, or else a full disk would keep only stale ones. The newest
+    /// stays, and all stay if it is damaged. Returns the deleted ones.
+    fn save_making_room(
+        &self,
+        new: &Path,
+        work: &Path,
+        save: impl Fn(&Path) -> Result<(), Failure>,
+        verify: impl Fn(&Path) -> Result<(), Failure>,
+    ) -> Result<Vec<PathBuf>, Failure> {
+        let mut deleted = Vec::new();
+        loop {
+            let Err(failure) = save(new) else { return Ok(deleted) };
+            let names = self.names().map_err(at(self.dir))?;
+            let [oldest, .., newest] = names.as_slice() else { return Err(failure) };
+            if failure.reason != DISK_FULL.name || verify(&self.dir.join(newest)).is_err() {
+                return Err(failure);
+            }
+            let old = self.dir.join(oldest);
+            eprintln!("WARNING: the disk has no room for {} backups; deleting {}", names.len() + 1, old.display());
+            let unlisted = work.join(oldest);
+            fs::rename(&old, &unlisted).and_then(|()| fs::remove_dir_all(&unlisted)).map_err(at(&old))?;
+            deleted.push(old);
+        }
     }
 
     /// Never creates the directory, whose file system may not be mounted.
@@ -117,16 +149,43 @@ mod tests {
         fs::create_dir_all(dir.path().join(WORK_DIR).join("new")).unwrap();
         let clock_set_back = Timestamp::UNIX_EPOCH;
 
-        let unverified = rotation.add(clock_set_back, |path| {
-            fs::create_dir(path).unwrap();
-            let concurrent = rotation.add(clock_set_back, |_| Ok(()));
+        let save = |path: &Path| {
+            let concurrent = rotation.add(clock_set_back, |_| Ok(()), |_| Ok(()));
             assert_eq!(concurrent.err().map(|failure| failure.code), Some(CONFLICT));
-            Err(Failure::new(FAILURE, "a checksum is wrong"))
-        });
+            fs::create_dir(path).map_err(at(path))
+        };
+        let unverified = rotation.add(clock_set_back, save, |_| Err(Failure::new(FAILURE, "a checksum is wrong")));
         assert!(unverified.is_err());
         assert_eq!(listing(dir.path()), [renamed, oldest, newer, foreign]);
 
-        assert!(rotation.add(clock_set_back, |path| fs::create_dir(path).map_err(at(path))).is_ok());
+        assert!(rotation.add(clock_set_back, save, |_| Ok(())).is_ok());
         assert_eq!(listing(dir.path()), ["ares-01234567-19700101T000000Z", renamed, newer, foreign]);
+    }
+
+    #[test]
+    fn a_full_disk_costs_the_oldest_backups_but_never_the_last_good_one() {
+        let name = |day: u8| format!("ares-01234567-2026010{day}T000000Z");
+        // How many backups fit, whether the newest is intact, why saving fails, and the days that are left.
+        for (room, is_intact, reason, left) in [
+            (3, true, DISK_FULL.name, &[2, 3, 4][..]),
+            (2, true, DISK_FULL.name, &[3, 4]),
+            (1, true, DISK_FULL.name, &[3]),
+            (3, false, DISK_FULL.name, &[1, 2, 3]),
+            (3, true, "NO_QUORUM", &[1, 2, 3]),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            (1..=3).for_each(|day| fs::create_dir(dir.path().join(name(day))).unwrap());
+            let rotation = Rotation { dir: dir.path(), cluster_id: "0123456789abcdef", keep: 7 };
+            let save = |path: &Path| {
+                if rotation.names().unwrap().len() >= room {
+                    return Err(Failure { reason: reason.to_owned(), ..Failure::new(FAILURE, "not saved") });
+                }
+                fs::create_dir(path).map_err(at(path))
+            };
+            let verify = |_: &Path| if is_intact { Ok(()) } else { Err(Failure::new(FAILURE, "damaged")) };
+            let added = rotation.add("2026-01-04T00:00:00Z".parse().unwrap(), save, verify);
+            assert_eq!(added.is_ok(), left.contains(&4));
+            assert_eq!(listing(dir.path()), left.iter().copied().map(name).collect::<Vec<_>>());
+        }
     }
 }

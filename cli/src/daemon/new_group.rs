@@ -146,9 +146,14 @@ pub fn failure(error: BackupError) -> Failure {
         BackupError::Storage(error) if error.is_system_error() => "",
         BackupError::Storage(_) | BackupError::Invalid(_) => "use another backup; this one was not modified",
         BackupError::Broken(_) => "try again, perhaps from another replica; no file was written",
+        BackupError::NoRoom { .. } => "free some space, or keep the backups on another disk",
         _ => "",
     };
-    Failure::new(code, message).advise(advice)
+    let failure = Failure::new(code, message).advise(advice);
+    match error {
+        BackupError::NoRoom { .. } => Failure { reason: proto::reason::DISK_FULL.name.to_owned(), ..failure },
+        _ => failure,
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! `ares doctor`: checks this node and prints a fix for each problem. It changes nothing.
 
+mod backups;
 mod bundle;
 mod cluster;
 mod gpus;
@@ -143,6 +144,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let peers = if dir.is_some() { cluster.node_addresses.as_slice() } else { &[] };
     let (host_name, firewall) = runtime()?.block_on(network::check(peers));
     let (namespaces, is_root) = (system::probe_namespaces(), rustix::process::geteuid().is_root());
+    let replica_dir = data_dir(&Service::Server.file());
     let findings = [
         ("driver", gpus::driver(&host, &inventory)),
         ("fabric-manager", gpus::fabric_manager(&host, &inventory)),
@@ -164,6 +166,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         ("nodes", cluster.nodes),
         ("lease", cluster.lease),
         ("feature-level", cluster.level),
+        ("backups", backups::check_age(&host, replica_dir.as_deref(), jiff::Timestamp::now().as_millisecond())),
         ("host-name", host_name),
         ("firewall", firewall),
     ];

@@ -36,6 +36,23 @@ fn doctor_checks_the_driver_fabric_manager_and_device_files_of_an_hgx_node() {
 }
 
 #[test]
+fn doctor_warns_of_a_replica_without_a_recent_backup() {
+    const DAY_MS: i64 = 86_400_000;
+    let root = tempfile::tempdir().unwrap();
+    let now = jiff::Timestamp::now();
+    let status = |timer: &str, days: i64| {
+        let host = Host { root: root.path(), run: &|_| Some(format!("{timer}\n")) };
+        backups::check_age(&host, Some(Path::new("replica")), now.as_millisecond() + days * DAY_MS).status
+    };
+    assert_eq!(status("inactive", 0), Status::Skipped);
+    write(root.path(), &[("run/systemd/system/unit", ""), ("replica/IDENTITY", "")]);
+    let statuses = || [status("active", 1), status("inactive", 1), status("active", 2)];
+    assert_eq!(statuses(), [Status::Ok, Status::Warning, Status::Warning]);
+    write(root.path(), &[("replica/last-backup", &format!("{}\n", now.as_second()))]);
+    assert_eq!(statuses(), [Status::Ok, Status::Ok, Status::Warning]);
+}
+
+#[test]
 fn doctor_suggests_fixes_for_harmful_system_settings() {
     let root = tempfile::tempdir().unwrap();
     let unit = "LoadState=loaded\nKillMode=control-group\nLimitNOFILE=524288\nLimitNOFILESoft=1024";

@@ -28,7 +28,7 @@ use trust::{Invitation, Role};
 
 use super::lifecycle::{ConfigEdit, Service, agent_failure};
 use super::{gate_files, invitation, join};
-use process::{account, ares, capture, enable};
+use process::{account, ares, capture, enable, schedule_backups};
 use replica::{ADDRESS_MANUAL, DEFAULT_PEER_PORT, Replica, port};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -159,6 +159,7 @@ fn set_up_replica(
     let wants_agent = !args.no_agent && (is_new || !args.options.is_empty() || agent_dir.exists());
     let agent = wants_agent.then(|| agent_config(args)).transpose()?;
     replica.start(args, invited.as_ref())?;
+    schedule_backups()?;
     if let Some(admin) = user.as_ref().filter(|_| args.admin.is_some() || is_new && invited.is_none()) {
         capture(ares(None).args(["people", "set", "--", &admin.name, "admin"]))?;
         eprintln!("{} is an admin.", admin.name);

@@ -51,3 +51,15 @@ pub fn enable(unit: &str, has_changed: bool) -> Result<(), Failure> {
     }
     Ok(())
 }
+
+/// Enables and starts the backup timer, unless the site has masked it to take backups in another way.
+pub fn schedule_backups() -> Result<(), Failure> {
+    const TIMER: &str = "ares-backup.timer";
+    let state = capture(Command::new("systemctl").args(["show", "--value", "--property=UnitFileState", TIMER]))?;
+    if state.starts_with("masked") {
+        eprintln!("Warning: {TIMER} is masked, so no backups are scheduled.");
+        return Ok(());
+    }
+    eprintln!("Enabling {TIMER}, which saves a backup every night.");
+    capture(Command::new("systemctl").args(["--no-ask-password", "enable", "--now", TIMER])).map(drop)
+}

@@ -11,10 +11,16 @@ use tonic::{Code, Status};
 use super::durable;
 use super::store::Store;
 
-/// Downloads the archives of a backup's state.
-pub(crate) async fn save(client: &Client, state: &State, backup: &Path) -> Result<(), Status> {
+/// Downloads the archives of a backup's state. `check_fits` may refuse an archive by its size.
+pub(crate) async fn save(
+    client: &Client,
+    state: &State,
+    backup: &Path,
+    check_fits: impl Fn(u64) -> Result<(), Status>,
+) -> Result<(), Status> {
     let store = Store::within(backup);
     for archive in durable(state) {
+        check_fits(archive.size)?;
         // A replica whose copy turns out to be damaged replaces it.
         if download(client, &store, &archive).await.is_err() {
             download(client, &store, &archive).await?;
