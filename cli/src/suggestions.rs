@@ -27,6 +27,7 @@ const ONE_JOB: &str =
 const APART: &str = "stdout and stderr are merged; use submit --stderr FILE to separate them";
 const NO_PARTITIONS: &str = "partitions apply only to sbatch: select nodes with --constraint or --gpu-type";
 const MEMORY: &str = "--mem is per process; by default a job gets memory in proportion to its GPUs";
+const ALWAYS_HOLDS: &str = "omit it: every restore now holds until you run ares backup confirm";
 const GIVES_UP: &str = "it sets the timeout of each request in seconds; use --patience 10m to limit the wait";
 const LIMITS: &str = "it sets the timeout of each request in seconds; use --time-limit 10m to limit the job";
 
@@ -82,6 +83,10 @@ pub fn suggest(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
     }
 }
 
+fn restores(args: &[OsString]) -> bool {
+    args.iter().any(|arg| arg == "restore" || arg == "recover")
+}
+
 /// Advice for an unknown option, and for a word where an option or the command of a job should be.
 fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure> {
     const CHANGES: &str =
@@ -118,6 +123,7 @@ fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure>
         .or_else(|| (is_verb(args, "exec") && sentence(theirs) == Some(TERMINAL)).then_some("did you mean --pty?"))
         .or_else(|| (is_verb(args, "logs") && theirs == "--no-follow").then_some("omit it: only ares logs -f follows"))
         .or_else(|| ["--yes", "-y"].contains(&theirs).then_some("omit it: ares never asks for confirmation"))
+        .or_else(|| (theirs == "--hold" && restores(args)).then_some(ALWAYS_HOLDS))
         .or_else(|| (theirs == "--json").then_some("did you mean -o json?"))
         .map(str::to_owned)
         .or_else(|| of_machines(theirs, args).filter(|_| is_verb(args, "nodes")))

@@ -183,9 +183,19 @@ fn a_federation_simulation_is_deterministic() {
     assert_eq!(run(restores, false), run(restores, false));
 }
 
+#[test]
+fn lent_jobs_end_once_restored_clusters_are_confirmed() {
+    use jepsen_style_tests::federation_sim::{Setup, Story, run};
+    for story in [Story::Restores, Story::LateJoin, Story::Death] {
+        for seed in 1..=3 {
+            assert_eq!(run(Setup::telling(story, seed), false).failure, None, "{story:?}, seed {seed}");
+        }
+    }
+}
+
 /// Without the hold, these runs overlap: see the planted bug `restore_hold_ignored`.
 #[test]
-fn a_held_restore_runs_no_job_twice_even_if_lease_extensions_are_lost() {
+fn a_restore_runs_no_job_twice_even_if_unknown_nodes_have_extended_leases() {
     for seed in 1..=2 {
         let (setup, faults) = sim::faults::restore::with_cut_off_nodes(seed);
         let report = sim::run(&setup, &faults, false);

@@ -92,6 +92,8 @@ reasons! {
     TLS_NEEDED Unavailable "run ares login USER@HOST, where HOST runs a replica; nodes and other programs need the CA from a \
          replica's DIR/env";
     LOGIN_NEEDED Unauthenticated "get a token with ares login USER@HOST, where HOST runs a replica; programs can set ARES_TOKEN";
+    RESTORE_UNCONFIRMED Unauthenticated "try again once root has run ares backup confirm on a replica's host. Until then, root puts \
+         ARES_TOKEN= before a command, so that it sends no token";
     ROLE_NEEDED PermissionDenied "an admin can grant a role with ares people set NAME ROLE; ares people lists the admins";
     MACHINE_REMOVED Unauthenticated "run ares invite on a replica's host (with --replica for a replica), then run the command that it prints \
          here";

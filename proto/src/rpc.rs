@@ -160,7 +160,6 @@ impl Rpc {
             Rpc::JobsRecordCheckpoint => (Attempt, Nothing),
 
             Rpc::ClusterConfirmDead
-            | Rpc::ClusterConfirmRestore
             | Rpc::ClusterExtendLeases
             | Rpc::ClusterTestFencing
             | Rpc::ClusterSetNodeAdmin
@@ -184,7 +183,7 @@ impl Rpc {
             | Rpc::ReservationsSetReservation
             | Rpc::ReservationsDeleteReservation => (Operator, Nothing),
 
-            Rpc::ClusterRemoveReplica | Rpc::PeopleSetPerson => (Admin, Nothing),
+            Rpc::ClusterRemoveReplica | Rpc::ClusterConfirmRestore | Rpc::PeopleSetPerson => (Admin, Nothing),
             Rpc::ClustersSetCluster | Rpc::ClustersLeaveCluster => (Admin, Nothing),
             Rpc::ClustersInviteCluster | Rpc::ClustersJoinCluster | Rpc::ClustersHostCluster | Rpc::ClustersWriteOffCluster => (Admin, Token),
             // A snapshot holds the environments of all jobs.

@@ -246,8 +246,6 @@ pub struct Restore<'a> {
     pub generation: Option<u32>,
     /// Restores a secure cluster's backup as an open cluster.
     pub opens: bool,
-    /// No job starts until an operator confirms the restore.
-    pub holds: bool,
 }
 
 /// The result of a restore.
@@ -265,8 +263,6 @@ pub struct Restored {
     pub next_job: u64,
     /// A secure cluster became an open one.
     pub is_opened: bool,
-    /// No job starts until an operator confirms the restore.
-    pub needs_confirmation: bool,
 }
 
 /// Log index offset per millisecond within the minute, which separates restores that get the same generation.
@@ -296,7 +292,6 @@ pub fn restore(request: &Restore) -> Result<Restored, BackupError> {
         wall_ms,
         salt: rand::random(),
         opens: request.opens,
-        holds: request.holds,
     };
     let is_opened = request.opens && old.is_secure();
     drop(old);
@@ -322,7 +317,6 @@ pub fn restore(request: &Restore) -> Result<Restored, BackupError> {
         peer,
         next_job: state.meta.next_job,
         is_opened,
-        needs_confirmation: state.is_restore_unconfirmed(),
     })
 }
 

@@ -58,12 +58,7 @@ pub struct RecoveryReport {
 
 /// Creates a single-replica group in `new` from the stopped replica in `dir`, which keeps its files but can never run
 /// again. With `opens`, a secure cluster becomes an open one, without its CA key.
-pub fn recover<'a>(
-    dir: &'a Path,
-    new: &'a Path,
-    opens: bool,
-    holds: bool,
-) -> BoxFuture<'a, Result<RecoveryReport, SurvivorError>> {
+pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, Result<RecoveryReport, SurvivorError>> {
     Box::pin(async move {
         if !dir.is_dir() {
             return Err(IdentityError::NoReplica(dir.to_owned()).into());
@@ -94,7 +89,7 @@ pub fn recover<'a>(
             let copy = snapshot::write(&staging, state, &image).map_err(BackupError::from)?;
             let uploads = std::path::absolute(from.join(store::DIR)).map_err(io)?;
             std::os::unix::fs::symlink(uploads, copy.dir().join(store::DIR)).map_err(io)?;
-            let wanted = Restore { backup: copy.dir(), dir: &to, peer: at, generation: None, opens, holds };
+            let wanted = Restore { backup: copy.dir(), dir: &to, peer: at, generation: None, opens };
             let restored = Restored { keeps_token: true, ..backup::restore(&wanted)? };
             server::inherit(&from, &to).map_err(BackupError::from)?;
             if !opens {

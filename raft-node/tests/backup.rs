@@ -54,9 +54,7 @@ async fn restore(
 ) -> Result<(backup::Restored, Peer), BackupError> {
     let peer = Peer { peer_addr: free_addr().await.to_string(), api_addr: free_addr().await.to_string() };
     let theirs = peer.clone();
-    let work = move || {
-        backup::restore(&Restore { backup: &path, dir: &dir, peer: theirs, generation, opens: false, holds: false })
-    };
+    let work = move || backup::restore(&Restore { backup: &path, dir: &dir, peer: theirs, generation, opens: false });
     tokio::task::spawn_blocking(work).await.expect("ran").map(|restored| (restored, peer))
 }
 

@@ -34,20 +34,20 @@ async fn the_last_replica_recovers_a_new_group_with_its_whole_log() {
     group.kill(left).await;
     let dir = group.places[left].dir.clone();
     let new = dir.with_extension("new");
-    let refused = quorum_loss::recover(&dir, &new, false, false).await.err().expect("two of three can go on");
+    let refused = quorum_loss::recover(&dir, &new, false).await.err().expect("two of three can go on");
     assert!(matches!(refused, SurvivorError::Alive { .. }) && !new.exists(), "{refused}");
     group.kill(leader).await;
     group.kill(other).await;
 
     std::fs::create_dir(&new).expect("made");
     std::fs::write(new.join("notes.txt"), "").expect("written");
-    let refused = quorum_loss::recover(&dir, &new, false, false).await.err().expect("it is not empty");
+    let refused = quorum_loss::recover(&dir, &new, false).await.err().expect("it is not empty");
     assert!(refused.to_string().contains("notes.txt"), "{refused}");
     std::fs::remove_file(new.join("notes.txt")).expect("removed");
     // Block the sibling path, since the user may be able to write only inside the new directory.
     std::fs::write(new.with_extension("new.unfinished"), "").expect("written");
 
-    let survived = quorum_loss::recover(&dir, &new, false, false).await.expect("recovered");
+    let survived = quorum_loss::recover(&dir, &new, false).await.expect("recovered");
     assert_eq!((survived.restored.held_jobs, survived.others.len()), (jobs.len(), 2));
     assert!(survived.last_index >= old.meta.applied.index);
     let again = Replica::start(group.options(left, Mode::Resume)).await.err().expect("two generations of one cluster");
@@ -81,7 +81,7 @@ async fn without_its_log_the_last_replica_recovers_from_its_image() {
     }
     let refused = group.start(0, Mode::Resume).await.expect_err("its log is lost");
     assert!(matches!(refused, StartError::Log(_)), "{refused}");
-    let survived = quorum_loss::recover(&dir, &dir.with_extension("new"), false, false).await.expect("recovered");
+    let survived = quorum_loss::recover(&dir, &dir.with_extension("new"), false).await.expect("recovered");
     assert!(survived.lost_log.is_some_and(|why| why.to_string().contains("there is a vote but no log")));
     assert_eq!(survived.restored.held_jobs, jobs.len());
 }

@@ -20,14 +20,14 @@ use statemachine::storage::Snapshot;
 use super::backup_key;
 use super::backup_rotation::Rotation;
 use super::lifecycle::{CA_KEY, Service};
-use super::new_group::{failure, failure_in_dir, next_steps, print, report, warn_without_hold};
+use super::new_group::{failure, failure_in_dir, next_steps, print, report};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 EXAMPLES:
   ares backup rotate /var/backups/ares --keep 14
   ares backup inspect ./backup
-  ares backup restore ./backup --dir ./restored --hold
+  ares backup restore ./backup --dir ./restored
   ares backup confirm")]
 pub struct Args {
     #[command(subcommand)]
@@ -72,9 +72,8 @@ oldest backups make room, but the newest stays. Other failures delete nothing.")
 Never start the old replicas again. The restored cluster keeps its ID but starts
 a new generation, with higher fencing tokens.
 
-Agents register again and report what has run since the backup. The backup's
-other jobs start once all nodes have reported and one lease period has passed,
-or with --hold once you run `ares backup confirm`.
+Agents register again and report what has run since the backup. Until you run
+`ares backup confirm`, no job starts, and a secure cluster refuses its users.
 Jobs that are not in the backup are killed and must be submitted again.
 
 Unless it was saved with --ca-key, a secure cluster's new replica starts only once an old one's ca.key is in its directory.")]
@@ -97,16 +96,19 @@ Unless it was saved with --ca-key, a secure cluster's new replica starts only on
         /// authentication or encryption. Roles and tokens are dropped, and every agent must be restarted
         #[arg(long)]
         open: bool,
-        /// Start no job until you run `ares backup confirm`, so that no job can run twice at once
-        #[arg(long)]
-        hold: bool,
     },
-    /// After `restore --hold`, confirm that every node is connected or off, so that jobs start again
+    /// Confirm a restore, so that jobs start and users are admitted again
     #[command(after_help = "\
 Check `ares nodes` against your own list of machines first: the backup does not
 know of nodes that joined after it. If such a node is still running jobs, they
-run twice at once.")]
+run twice at once.
+
+In a secure cluster, run it as root on a replica's host. It first lists the
+roles and tokens of the backup, and prints a code. Remove those that were
+revoked since the backup, then repeat the command with the list's code.")]
     Confirm {
+        /// The code of the list of roles and tokens that you have reviewed
+        code: Option<String>,
         /// Nodes of the backup that are off, as names or ranges such as gpu[01-04]. Their attempts are marked lost
         #[arg(long, value_name = "NODES")]
         off: Vec<String>,
@@ -119,15 +121,15 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         Verb::Save { path, join_token, ca_key } => save(&path, &join_token, ca_key.as_deref(), global),
         Verb::Rotate { path, keep, dir } => rotate(&path, keep, dir, global.clone()),
         Verb::Inspect { path } => inspect(&path, global),
-        Verb::Restore { path, dir, listen, peer_listen, generation, open, hold } => {
+        Verb::Restore { path, dir, listen, peer_listen, generation, open } => {
             let peer = Peer { peer_addr: fixed(&peer_listen)?, api_addr: fixed(&listen)? };
             if open && dir.join(CA_KEY).exists() {
                 let what = format!("{} exists, so the cluster stays secure", dir.join(CA_KEY).display());
                 return Err(Failure::usage(what).advise("omit --open, or remove the file"));
             }
-            restore(&Restore { backup: &path, dir: &dir, peer, generation, opens: open, holds: hold }, global)
+            restore(&Restore { backup: &path, dir: &dir, peer, generation, opens: open }, global)
         }
-        Verb::Confirm { off } => restore_hold::confirm(&off, global),
+        Verb::Confirm { code, off } => restore_hold::confirm(code.unwrap_or_default(), &off, global),
     }
 }
 
@@ -233,6 +235,5 @@ fn restore(wanted: &Restore, global: &Global) -> Outcome {
     if matches!(global.output, Format::Table) {
         next_steps(&restored, wanted.dir, &wanted.peer).iter().for_each(|line| println!("{line}"));
     }
-    warn_without_hold(&restored);
     Ok(ExitCode::SUCCESS)
 }

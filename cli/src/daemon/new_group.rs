@@ -21,7 +21,7 @@ pub fn report(restored: &Restored, dir: &Path) -> Value {
         "replica_id": restored.identity.replica.to_string(),
         "generation": restored.generation,
         "held_jobs": restored.held_jobs,
-        "needs_confirmation": restored.needs_confirmation,
+        "needs_confirmation": true,
         "nodes": restored.nodes,
         "dir": dir,
     })
@@ -61,37 +61,24 @@ pub fn next_steps(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if restored.needs_confirmation {
+    lines.push(
+        "No job starts until you run ares backup confirm. Do that once every node is connected or off, including those \
+         that joined after the backup."
+            .to_owned(),
+    );
+    if is_secure {
         lines.push(
-            "No job starts until you run ares backup confirm. Do that once every node is connected or off, including \
-             those that joined after the backup."
+            "Until then, users and tokens are refused. Run it as root on the replica's host: it lists those that it \
+             would admit again."
                 .to_owned(),
         );
     }
     lines.push(format!("Add more replicas, each with an empty directory: {}.", join_hint(is_secure)));
-    if is_secure {
-        lines.push(
-            "Tokens and nodes that were revoked after that time are valid again. If there are any, run ares \
-             cluster rotate once the cluster is up."
-                .to_owned(),
-        );
-    }
     lines.push(format!(
         "New job IDs start at {}, because the old cluster may have assigned lower ones.",
         restored.next_job
     ));
     lines
-}
-
-/// States what a restore without `--hold` assumes. It goes to stderr, so that it appears in every output format.
-pub fn warn_without_hold(restored: &Restored) {
-    if !restored.needs_confirmation {
-        eprintln!(
-            "WARNING: a node that joined after the backup may still be running jobs. Before you start the replica, \
-             make sure that every such node is off or can reach it, or a job may run twice at once. With --hold, no \
-             job starts until you have confirmed that."
-        );
-    }
 }
 
 /// The command that starts the new replica. Beyond loopback it needs `--insecure`, unless the cluster is secure.

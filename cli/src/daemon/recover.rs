@@ -23,8 +23,8 @@ If several replicas survive, choose the one with the highest APPLIED in
 `ares cluster status`.
 
 The recovered cluster keeps its ID, addresses and join token, and starts a new
-generation, as after `ares backup restore`. The survivor's directory is kept,
-but a replica can no longer start from it.")]
+generation, as after `ares backup restore`: it waits for `ares backup confirm`.
+The survivor's directory is kept, but a replica can no longer start from it.")]
 pub struct Args {
     /// Data directory of the surviving replica, which must be stopped
     #[arg(long, value_name = "DIR")]
@@ -37,16 +37,13 @@ pub struct Args {
     /// authentication or encryption. Roles and tokens are dropped, and every agent must be restarted
     #[arg(long)]
     open: bool,
-    /// Start no job until you run `ares backup confirm`, so that no job can run twice at once
-    #[arg(long)]
-    hold: bool,
 }
 
 pub fn run(args: Args, global: &Global) -> Outcome {
     file_size::raise();
     let old = args.from_survivor;
     let new = args.dir.unwrap_or_else(|| beside(&old));
-    let survived = runtime()?.block_on(quorum_loss::recover(&old, &new, args.open, args.hold));
+    let survived = runtime()?.block_on(quorum_loss::recover(&old, &new, args.open));
     let survived = survived.map_err(|error| {
         let for_new = new_group::advice_for_dir(&error, &new);
         let for_old = new_group::advice_for_dir(&error, &old);
@@ -80,7 +77,6 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     if matches!(global.output, Format::Table) {
         new_group::next_steps(&restored, &new, &peer).iter().for_each(|line| println!("{line}"));
     }
-    new_group::warn_without_hold(&restored);
     Ok(ExitCode::SUCCESS)
 }
 

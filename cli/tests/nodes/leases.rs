@@ -41,7 +41,7 @@ fn extend_leases_reports_a_node_that_has_just_died() {
 }
 
 #[test]
-fn extending_leases_on_a_new_node_needs_an_older_node_to_store_the_extension() {
+fn extending_a_lease_needs_only_its_own_nodes() {
     let mut cluster = Cluster::start();
     let gpus = ["--gpus", "sim:dgx1-v100"];
     cluster.agent("n1", &gpus);
@@ -50,9 +50,8 @@ fn extending_leases_on_a_new_node_needs_an_older_node_to_store_the_extension() {
     let job = cluster.submit(&[], "sleep 600");
     cluster.agent("n2", &gpus);
     cluster.until_state(&job, "RUNNING");
-    cluster.until("n1 confirms", |cluster| cluster.ares(&["cluster", "extend-leases", "2h"]).code == 0);
     cluster.kill_agent("n1");
-    cluster.ares(&["cluster", "extend-leases", "3h"]).code(1).says(&["n1, n2"]);
+    cluster.until("n2 confirms", |cluster| cluster.ares(&["cluster", "extend-leases", "2h"]).code == 0);
     cluster.ares(&["cancel", &job]).ok();
     cluster.until_state(&job, "CANCELLED");
 }

@@ -15,6 +15,11 @@ fn start_replica(dir: &Path) -> Process {
     Process::start(command, &dir.with_extension("log"))
 }
 
+/// Confirms the restore of an open cluster, once its nodes have reported.
+fn confirm_restore(cluster: &Cluster) {
+    cluster.until("the restore is confirmed", |cluster| cluster.ares(&["backup", "confirm"]).code == 0);
+}
+
 #[test]
 fn recovery_from_one_surviving_replica_keeps_jobs_and_nodes() {
     let mut cluster = Cluster::start();
@@ -46,7 +51,10 @@ fn recovery_from_one_surviving_replica_keeps_jobs_and_nodes() {
     ]);
     let _server = start_replica(&dir.with_file_name("r1-recovered"));
     cluster.until_ready(1);
-    assert_eq!(cluster.json(&["show", &job])["state"], "PENDING");
+    cluster.ares(&["release", &job]).ok();
+    assert_eq!(cluster.job(&job).restore_hold(), proto::v1::RestoreHold::Unconfirmed);
+    confirm_restore(&cluster);
+    cluster.until_state(&job, "SUCCEEDED");
     // The old generation stays down.
     let mut old = ares(&["server", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--dir"]);
     old.arg(&dir);
@@ -58,6 +66,7 @@ fn nodes_rejoin_a_restored_cluster_with_the_old_join_token() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     cluster.until_ready(1);
+    cluster.ares(&["backup", "confirm"]).code(5);
     let (copy, new) = (cluster.path("copy"), cluster.path("restored"));
     let mut save = cluster.command(&["backup", "save", "--join-token", &cluster.token]);
     save.arg(&copy);
@@ -70,10 +79,13 @@ fn nodes_rejoin_a_restored_cluster_with_the_old_join_token() {
         std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").to_string();
     let mut restore = ares(&["backup", "restore", "--listen", &cluster.servers[0]]);
     restore.args(["--peer-listen", &peer]).arg(&copy).arg("--dir").arg(&new);
-    run(restore).ok().shows(&["reconnect automatically"]).says(&["--hold"]);
+    run(restore).ok().shows(&["reconnect automatically", "ares backup confirm"]);
     let _server = start_replica(&new);
     cluster.until_ready(1);
-    cluster.ares(&["backup", "confirm"]).code(5);
+    confirm_restore(&cluster);
+    for line in [&["backup", "restore", "copy"][..], &["cluster", "recover", "--from-survivor", "old"]] {
+        cluster.ares(&[line, &["--dir", "held", "--hold"]].concat()).misused(&["ares backup confirm"]);
+    }
 
     let mut everywhere = ares(&["backup", "restore", "--listen", "0.0.0.0:7401"]);
     everywhere.args(["--peer-listen", "0.0.0.0:7400"]).arg(&copy).arg("--dir").arg(cluster.path("everywhere"));
@@ -122,9 +134,10 @@ fn a_restored_cluster_does_not_rerun_jobs_that_started_after_the_backup() {
         ["--listen", &cluster.servers[0], "--peer-listen", members[0]["peer"].as_str().expect("an address")];
     run(ares(&[&["backup", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
     let _server = start_replica(Path::new(&new));
-    cluster.until("n1 has reported", |cluster| cluster.ares(&["why", &gang]).out.contains("waiting for n2 to report"));
+    cluster.until("n1 has reported", |cluster| cluster.ares(&["backup", "confirm"]).err.contains("restore: n2"));
     cluster.agent("n2", &[]);
     cluster.until_state(&gang, "RUNNING");
+    confirm_restore(&cluster);
     cluster.until_state(&short, "SUCCEEDED");
     assert_eq!(cluster.json(&["show", &gang])["checkpoint"]["path"], "step-1");
     std::fs::remove_file(&gate).expect("the gate");
@@ -134,7 +147,7 @@ fn a_restored_cluster_does_not_rerun_jobs_that_started_after_the_backup() {
 }
 
 #[test]
-fn a_held_restore_starts_nothing_until_the_operator_confirms() {
+fn a_restore_starts_nothing_until_it_is_confirmed() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     cluster.agent("n2", &[]);
@@ -152,8 +165,7 @@ fn a_held_restore_starts_nothing_until_the_operator_confirms() {
 
     let addresses =
         ["--listen", &cluster.servers[0], "--peer-listen", members[0]["peer"].as_str().expect("an address")];
-    let restored = run(ares(&[&["backup", "restore", "--hold", &copy, "--dir", &new], &addresses[..]].concat())).ok();
-    assert!(!restored.err.contains("--hold"), "{restored:?}");
+    run(ares(&[&["backup", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
     let _server = start_replica(Path::new(&new));
     // The agents may have joined in either order.
     cluster.until("n1 has reported", |cluster| cluster.nodes().iter().any(|it| it.name == "n1" && it.state == "READY"));
@@ -216,6 +228,7 @@ fn cli_calls_inside_a_job_survive_a_restore_at_another_address() {
         cluster.until("the job finds the replica", |cluster| cluster.path(&format!("reached-{job}")).exists());
     }
     cluster.agent("n2", GPUS);
+    confirm_restore(&cluster);
     for (job, attempt) in jobs.iter().zip([1, 2]) {
         cluster.until_state(job, "SUCCEEDED");
         assert_eq!(cluster.json(&["show", job])["attempt"], attempt);

@@ -247,7 +247,7 @@ fn a_restored_secure_cluster_starts_only_with_its_ca_key_or_the_open_flag() {
 
     let dir = cluster.path("restored").display().to_string();
     let next = format!("cp OLD_DIR/ca.key '{dir}/ca.key'");
-    restore(&dir, &[]).ok().shows(&[&next, "New job IDs start at ", "revoked after that time"]);
+    restore(&dir, &[]).ok().shows(&[&next, "New job IDs start at ", "ares backup confirm"]);
     let start = ["server", "--dir", &dir];
     run(ares(&start)).refused(1, &["was restored from a secure cluster", &next, "--open"]);
     // Even without the key, the state records that the cluster is secure.
@@ -261,8 +261,7 @@ fn a_restored_secure_cluster_starts_only_with_its_ca_key_or_the_open_flag() {
     cluster.run_agent("restored", ares(&start));
     cluster.until("its machine came back", is_ready);
     assert!(!note.exists(), "it may get another CA");
-    let stays = ["is released, but stays on hold: ", "; the hold ends in ", &format!("run ares release {job} again")];
-    assert!(!cluster.ares(&["release", &job]).ok().says(&stays).err.contains("may run twice"));
+    cluster.ares(&["release", &job]).ok().says(&["ares backup confirm"]);
     cluster.kill_agent("restored");
 
     let dir = cluster.path("opened").display().to_string();

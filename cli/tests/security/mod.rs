@@ -10,3 +10,4 @@ mod key_rotation;
 mod neighbours;
 mod operators;
 pub mod ports;
+mod restore;

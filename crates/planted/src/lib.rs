@@ -79,7 +79,7 @@ bugs! {
     FirstExitDecides "first_exit_decides";
     /// A heartbeat is acknowledged after the end of its lease has been proposed.
     AckAfterEnd "ack_after_end";
-    /// `restore --hold` holds nothing.
+    /// A restore does not wait for its confirmation.
     RestoreHoldIgnored "restore_hold_ignored";
     /// The log is not synced before an append is answered.
     AckWithoutFsync "ack_without_fsync";

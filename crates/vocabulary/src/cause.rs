@@ -75,6 +75,8 @@ causes! {
     "RECENT_HEARTBEAT" RecentHeartbeat { retry_in_s: u64 };
     /// A restore cannot be confirmed, since nodes of the backup have neither reported nor been named as off.
     "NODES_UNREPORTED" NodesUnreported { count: usize };
+    /// A restore cannot be confirmed without the code of the roles and tokens that it would admit again.
+    "ACCESS_UNREVIEWED" AccessUnreviewed { review_code: String };
     /// The other cluster already has this one as a partner.
     "REMOTE_ALREADY_PARTNER" RemoteAlreadyPartner;
     /// The other cluster has another partner with this one's name.

@@ -76,7 +76,7 @@ pub const CODES: &[(&str, &str, &str)] = &[
         "HELD",
         "held by a user, or after 20 consecutive failures that it did not cause, 3 GPU faults or lost nodes in a \
          day or a restore, or while an attempt without a lease is still running",
-        "run ares release if a user or failed attempts caused the hold; after restore --hold an operator runs ares \
+        "run ares release if a user or failed attempts caused the hold; after a restore an admin runs ares \
          backup confirm; other holds end automatically",
     ),
     (

@@ -465,9 +465,12 @@ def restore(lab: Lab) -> None:
 
     port = lab.replicas["r1"]
     addresses = f"--listen {HEAD}:{port} --peer-listen {HEAD}:{port + 1}"
-    lab.root.run(f"ares backup restore {backup} --dir r1 --hold {addresses}")
+    lab.root.run(f"ares backup restore {backup} --dir r1 {addresses}")
     lab.start_replica("r1")
-    eventually("every node has reported", lambda: lab.root.attempt("ares backup confirm").returncode == 0)
+    eventually("the restored cluster answers", lambda: lab.root.succeeds("ares people"))
+    equal(olga.error("queue")["code"], "RESTORE_UNCONFIRMED", "a user before the confirmation")
+    review_code = lab.root.error("backup confirm")["details"]["review_code"]
+    eventually("every node has reported", lambda: lab.root.succeeds(f"ares backup confirm {review_code}"))
     for name in ("r2", "r3"):
         lab.join_replica(name)
     lab.await_voters()

@@ -205,6 +205,7 @@ def restore(column: Column) -> None:
     bed.ares("backup", "restore", str(bed.dir / "backup"), f"--dir={bed.data}", *addresses)
     bed.start_replica(REPLICA)
     bed.await_nodes(NODES[0], bed.victim)
+    until("every node has reported", lambda: bed.ares("backup", "confirm") == "", retry=True)
     column.each(Job.await_replication)
     column.each(lambda job: job.check(Expected()))
     preempt_all(bed)

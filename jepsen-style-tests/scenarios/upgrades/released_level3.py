@@ -119,8 +119,7 @@ def check_backup(binary: Path, fixtures: Path, work: Path) -> None:
     restore_backup(binary, work)
     with StoredCluster(binary, work, JOB_OWNER) as cluster:
         cluster.resume_agent("n3")
-        # The first release ends the wait for reconciliation, and the second the user's hold.
-        cluster.invoke("release", PENDING_UPLOAD)
+        cluster.invoke("backup", "confirm", "--off", ",".join(name for name in cluster.nodes() if name != "n3"))
         cluster.invoke("release", PENDING_UPLOAD)
         check_project_output(cluster, fixtures, PENDING_UPLOAD)
         cluster.invoke("verify")

@@ -122,6 +122,7 @@ impl Site {
         self.generation += 1;
         self.elect(now_ms);
         self.commit(now_ms, Command::Restore { generation: self.generation, within_ms: 1 });
+        self.commit(now_ms, Command::HoldRestore);
         true
     }
 }

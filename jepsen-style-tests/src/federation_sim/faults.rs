@@ -41,6 +41,9 @@ impl World {
             return;
         }
         self.end_lingering();
+        if self.now_ms.is_multiple_of(2_000) {
+            (0..self.sites.len()).for_each(|at| self.confirm_restore(at));
+        }
         if self.now_ms.is_multiple_of(20_000) {
             (0..self.sites.len()).for_each(|at| self.clean_up(at));
         }
@@ -277,6 +280,14 @@ impl World {
         let other = self.any_site();
         self.cut_until_ms[at][other] = self.now_ms + self.rng.pick(&[0, 5_000, 20_000]);
         self.repeat(12, Some(at));
+    }
+
+    /// Plays the admin, who confirms once every node has reported.
+    fn confirm_restore(&mut self, at: usize) {
+        let site = &self.sites[at];
+        if site.leads(self.now_ms) && site.state.is_restore_unconfirmed() && site.state.awaited_nodes().count() == 0 {
+            self.commit(at, Command::ConfirmRestore);
+        }
     }
 
     fn write_off(&mut self, at: usize, other: usize) {

@@ -37,7 +37,6 @@ pub enum Rpc {
     /// Completes the registration that got this reply.
     History {
         parts: Vec<v1::PastPart>,
-        extensions: Vec<v1::LeaseExtension>,
         reply: v1::RegisterReply,
     },
     Report(v1::ReportRequest),

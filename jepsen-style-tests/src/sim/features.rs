@@ -68,8 +68,8 @@ features! {
     Services,
     /// The cluster starts at the previous release's feature level, which an operator raises during the faults.
     Upgrade,
-    /// Restores use `--hold`, and all records of extended leases are lost.
-    RestoreHold,
+    /// Some jobs run for longer than a restore and their lease take.
+    LongJobs,
     /// Long jobs read the results of earlier ones, which the nodes copy.
     Inputs,
     /// Jobs have a persistent directory.

@@ -330,18 +330,6 @@ fn evidence(consumption: &v1::Consumption) -> Option<Evidence> {
     Some(Evidence { finding, rank: consumption.finding_rank })
 }
 
-/// The newest of the extensions that an agent reports.
-pub fn extension_reports(stored: &[v1::LeaseExtension]) -> Vec<statemachine::record::ExtensionReport> {
-    use statemachine::record::{ExtensionReport, LeaseExtension};
-    const MAX_GENERATIONS: usize = 64;
-    let reports = stored.iter().rev().take(MAX_GENERATIONS).map(|it| ExtensionReport {
-        generation: it.generation,
-        extension: LeaseExtension { ttl_ms: it.ttl_ms.min(proto::lease::UNLIMITED_MS), next_node: it.next_node_id },
-        node: NodeId(it.node_id),
-    });
-    reports.collect()
-}
-
 /// `None` if it is malformed: one damaged record must not keep the node from reporting the others.
 pub fn past_part(part: v1::PastPart, present: ArrivalContext) -> Option<PastPart> {
     let (lease, progress, mut fields) = (part.lease?, part.progress.unwrap_or_default(), FieldErrors::default());

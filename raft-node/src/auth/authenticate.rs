@@ -122,9 +122,10 @@ impl PresentedCredentials {
         Self { token: Some(token.into()), pass: Pass::read(token), ..Self::default() }
     }
 
-    /// Identifies the user. A job has at most the user role, whichever credential it presents.
+    /// The user, unless a restore keeps them out. A job has at most the user role, whichever credential it presents.
     pub(crate) fn authenticate(&self, state: &State, now_ms: u64) -> Result<Person, Status> {
         let person = self.identify_user(state, now_ms)?;
+        super::restore_hold::check_admitted(&person, state)?;
         if self.in_job {
             return Ok(Person { role: person.role.min(Role::User), in_job: true, ..person });
         }

@@ -20,6 +20,7 @@
 //! - A token never has a higher role than its user. An invalid token never falls back to the local account.
 //! - A pass has at most the `User` role, so a compromised node cannot act as an operator or admin.
 //! - So has a connection from a job on the replica's host (`trust::job_connection`), whichever credential it presents.
+//! - No role or token of a backup admits anyone until the restore is confirmed (`restore_hold`).
 //! - A node's certificate lets it act only for that node.
 //! - A forwarded client identity is trusted only on a connection with a replica's certificate.
 //! - A follower's state may lack a revocation, so a request that a follower authorized never proposes a command. A new
@@ -33,3 +34,4 @@ pub(crate) mod key_rotation;
 pub(crate) mod layer;
 pub(crate) mod node_certificates;
 pub(crate) mod rbac;
+pub(crate) mod restore_hold;

@@ -252,6 +252,40 @@ mod tests {
     }
 
     #[test]
+    fn an_unconfirmed_restore_admits_only_those_who_have_the_key() {
+        let token = AccessToken::new("0".repeat(32).parse().expect("a fingerprint"), "1".repeat(32));
+        let mut state = state(&token);
+        let mut run = |bodies: Vec<Command>| {
+            let cmds = bodies.into_iter().map(|body| Cmd { request: None, actor: "root".into(), body }).collect();
+            let entry = Entry { level: LEVEL, clock_ms: 1, wall_ms: 1_700_000_000_000, salt: 9, cmds };
+            state.apply(&entry).expect("a known level");
+            let holder = trust::Holder::Account { name: "alice".into(), ends_unix_ms: 1_700_000_060_000 };
+            let pass = Some(Ok(trust::Pass { key: [5; 32], holder }));
+            [
+                account("root"),
+                PresentedCredentials { join_token: Some(true), ..PresentedCredentials::default() },
+                account("oscar"),
+                PresentedCredentials::of_token(&token.expose()),
+                PresentedCredentials { pass, ..PresentedCredentials::default() },
+            ]
+            .map(|credentials| authorize(Rpc::JobsGetJob, &credentials, &state, 2))
+            .map(|judged| judged.err().map(|status| Failure::from(status).reason).unwrap_or_default())
+        };
+        let login_node = CreateToken {
+            name: "login1".into(),
+            user: "*".into(),
+            secret: [5; 32],
+            role: Role::User,
+            lasts_ms: HOUR_MS,
+        };
+        assert_eq!(run(vec![Command::CreateToken(login_node)]), [""; 5]);
+        let held = reason::RESTORE_UNCONFIRMED.name;
+        let restore = vec![Command::Restore { generation: 1, within_ms: 0 }, Command::HoldRestore];
+        assert_eq!(run(restore), ["", "", held, held, held]);
+        assert_eq!(run(vec![Command::ConfirmRestore]), [""; 5]);
+    }
+
+    #[test]
     fn a_forwarded_caller_identity_is_trusted_only_from_replicas() {
         let peer = |via, account| PeerInfo { from: None, via, key: None, account, in_job: false };
         let alice = Some(Account { name: "alice".into(), is_system: false });

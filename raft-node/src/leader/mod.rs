@@ -23,13 +23,12 @@ pub mod traces;
 #[path = "../../../statemachine/tests/world/mod.rs"]
 pub(crate) mod world;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use planted::{Bug, planted};
 use scheduling::plan::{Cache, Carryover};
-use statemachine::record::LeaseExtension;
 use statemachine::{NodeId, State};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -80,8 +79,6 @@ pub struct LeaderContext {
     /// Held while guest jobs are planned and admitted.
     pub admitting: tokio::sync::Mutex<Cache>,
     takeover: Mutex<Takeover>,
-    /// The lease extension that each agent has confirmed to be on its disk.
-    pub(crate) stored_extensions: Mutex<BTreeMap<NodeId, LeaseExtension>>,
     lender: Mutex<Lender>,
     fencing: Mutex<fencing::policy::Policy>,
     nowhere: NegativeCache,
@@ -117,7 +114,6 @@ impl LeaderContext {
             certificates: Certificates::default(),
             admitting: Default::default(),
             takeover: Mutex::new(Takeover::new(&state)),
-            stored_extensions: Mutex::default(),
             lender: Mutex::default(),
             fencing: Mutex::default(),
             nowhere: NegativeCache::default(),

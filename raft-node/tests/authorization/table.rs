@@ -69,13 +69,13 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | TenantsGetSite | TenantsApplySite
         | TenantsSetPolicy | TenantsSetLicense | TenantsSetPartition | ReservationsCreateReservation
         | ReservationsSetReservation | ReservationsDeleteReservation | AuditMarkState | AuditVerifyState
-        | ClusterConfirmRestore | ClusterExtendLeases | ClusterTestFencing | AuditListRecords => Access::AtLeast(Operator),
+        | ClusterExtendLeases | ClusterTestFencing | AuditListRecords => Access::AtLeast(Operator),
 
         // Below that, only a local account manages its own tokens.
         PeopleCreateToken | PeopleRevokeToken
         | PeopleSetPerson | ClusterRemoveReplica | InvitationsInvite | InvitationsRenew | AuditSaveSnapshot
         | ClustersSetCluster | ClustersInviteCluster | ClustersJoinCluster | ClustersLeaveCluster | ClustersHostCluster
-        | ClustersWriteOffCluster | UploadsExport => Access::AtLeast(Admin),
+        | ClustersWriteOffCluster | ClusterConfirmRestore | UploadsExport => Access::AtLeast(Admin),
 
         AgentsRegister | AgentsSession | AgentsFetchBodies | AgentsCheckGrants | UploadsDownload => Access::Agents,
         AgentsWatchElections | InputsLocate | InputsListPinned => Access::Agents,

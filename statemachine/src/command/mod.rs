@@ -300,7 +300,7 @@ pub enum Command {
     },
     /// Follows `Restore` in the same entry: no job starts until `ConfirmRestore`.
     HoldRestore,
-    /// An operator confirms that every node of the old cluster is connected or off.
+    /// An admin confirms that every node of the old cluster is connected or off.
     ConfirmRestore,
     /// The leader's choice of the nodes that store shards of managed checkpoints.
     PlaceCopies {

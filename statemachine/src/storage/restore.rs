@@ -25,8 +25,6 @@ pub struct RestoreOptions {
     pub salt: u64,
     /// Whether to restore a secure cluster as an open one.
     pub opens: bool,
-    /// Whether no job starts until an operator confirms the restore.
-    pub holds: bool,
 }
 
 /// The audit log text for a restore that opens a secure cluster.
@@ -50,9 +48,11 @@ pub fn restore_backup(
     let body = Command::Restore { generation: options.generation, within_ms: within_minute(options.wall_ms) };
     let opened = Command::Note { subject: "cluster".into(), change: OPENED.into() };
     let opened = Some(opened).filter(|_| options.opens && state.is_secure());
-    let held = options.holds.then_some(Command::HoldRestore);
-    let cmds =
-        [body].into_iter().chain(held).chain(opened).map(|body| Cmd { request: None, actor: "operator".into(), body });
+    let cmds = [body, Command::HoldRestore].into_iter().chain(opened).map(|body| Cmd {
+        request: None,
+        actor: "operator".into(),
+        body,
+    });
     // Set the position first, so that applying the entry accounts for the time since the backup.
     state.set_applied(options.position);
     let clock_ms = state.meta.clock_ms;

@@ -220,35 +220,6 @@ fn restoring_a_level_3_backup_honours_later_lease_extensions() {
 }
 
 #[test]
-fn a_lease_extension_needs_a_witness_node_known_to_every_backup_of_the_job() {
-    // Nodes at the submission, the job's node, and whether it suffices to have no witness, or node 1, 2 or 3.
-    for (nodes, runs_on, expected) in
-        [(2, 3, [false, true, true, false]), (2, 2, [true; 4]), (0, 3, [false, true, false, false]), (0, 1, [true; 4])]
-    {
-        let mut world = World::new();
-        (1..=nodes).for_each(|number| _ = world.register(node(number)));
-        let job = world.submit(one_gpu());
-        (1..=3).for_each(|number| _ = world.register(node(number)));
-        let token = world.place(job, &[NodeId(runs_on)]).unwrap();
-        let lease = &world.state.leases.get(&token).unwrap().value;
-        let suffices = |witness: Option<u32>| world.state.missing_witness(lease, witness.map(NodeId)).is_none();
-        assert_eq!([None, Some(1), Some(2), Some(3)].map(suffices), expected, "{nodes} nodes, on {runs_on}");
-    }
-}
-
-#[test]
-fn a_lease_on_a_node_added_after_submission_needs_a_witness_at_level_3() {
-    for (runs_on, missing) in [(1, None), (2, Some(NodeId(1)))] {
-        let mut world = World { level: 3, ..World::new() };
-        world.register(node(1));
-        let job = world.submit(one_gpu());
-        world.register(node(2));
-        let token = world.place(job, &[NodeId(runs_on)]).unwrap();
-        assert_eq!(world.state.missing_witness(&world.state.leases.get(&token).unwrap().value, None), missing);
-    }
-}
-
-#[test]
 fn an_unlimited_lease_extension_holds_jobs_across_restores_until_released() {
     let (mut world, job) = site(one_gpu());
     let unlimited = statemachine::settings::UNLIMITED_LEASE_TTL_MS;

@@ -92,8 +92,22 @@ pub fn parse_ca(whose: &str, text: &str) -> Result<Ca, Failure> {
 }
 
 pub fn client_of(global: &Global, join_token: &Secret, ca: Option<Ca>) -> Result<Client, Failure> {
+    let token = access_token::token(&servers(global)?, ca)?;
+    client_holding(global, join_token, ca, token)
+}
+
+/// A client that sends no token, so that a replica on this machine knows it by its account.
+pub fn client_of_account(global: &Global) -> Result<Client, Failure> {
+    client_holding(global, &Secret::default(), users_ca()?, None)
+}
+
+fn client_holding(
+    global: &Global,
+    join_token: &Secret,
+    ca: Option<Ca>,
+    token: Option<AccessToken>,
+) -> Result<Client, Failure> {
     let servers = servers(global)?;
-    let token = access_token::token(&servers, ca)?;
     let identity = holding(token.as_ref(), ca, Identity::new(cluster_id(global)?, join_token.expose())?)?;
     let identity = identity.named(&user());
     let (known, given) = (replica_cache::load_cached(&servers), servers.clone());

@@ -6,15 +6,11 @@
 //!
 //! An attempt is *unsettled* while the agent's core has it as a part, and its state is then taken from there. The state
 //! of a *settled* attempt is rebuilt from the files that its shims left.
-//!
-//! The history also has the lease extensions that the node has heard of, since they tell a restored cluster how long an
-//! attempt on an unreachable node may live.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use job_runtime::checkpoint_log::{CheckpointLog, Response};
 use proto::{Client, Error, v1};
@@ -25,7 +21,6 @@ use super::reports;
 use crate::agent::core::finished::Finished;
 use crate::agent::core::part::{Part, RankState};
 use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant};
-use crate::agent::data_dir::lease_extensions::LeaseExtensions;
 use crate::clock::{boot_ms, wall_ms};
 use crate::ipc::record::{ExitRecord, Outcome, is_damaged, is_gone};
 
@@ -36,14 +31,11 @@ const MAX_PAGE_RANKS: u32 = 4_096;
 /// The core's parts at the time of a registration, by token.
 pub type Unsettled = BTreeMap<u64, Part>;
 
-/// The node's history. The event loop registers through [`Self::register`], and passes heartbeat acknowledgements to
-/// [`Self::record_extension`]. Clones share their state, so that those calls can continue in other tasks.
+/// The node's history. The event loop registers through [`Self::register`]. Clones share their state, so that this
+/// call can continue in another task.
 #[derive(Clone)]
 pub(crate) struct History {
     attempts: Attempts,
-    extensions: Arc<LeaseExtensions>,
-    /// The last extension whose confirmation has begun and not failed, with its session.
-    confirmed: Arc<Mutex<Option<(u64, v1::LeaseExtension)>>>,
     /// The runtime for file operations, which may hang.
     files: Handle,
     /// The epoch of the last registration, if the cluster then had all settled attempts; otherwise 0.
@@ -51,37 +43,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub fn new(dir: &Path, attempts: Attempts, files: Handle) -> Self {
-        Self {
-            attempts,
-            extensions: Arc::new(LeaseExtensions::open(dir)),
-            confirmed: Arc::default(),
-            files,
-            reported_epoch: Arc::default(),
-        }
-    }
-
-    /// Stores an announced extension, and then confirms it. Each session repeats that, since it may have a new leader.
-    pub fn record_extension(&self, client: &Client, session: u64, ack: &v1::HeartbeatAck) {
-        let Some(extension) = ack.lease_extension else { return };
-        let previous = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner).replace((session, extension));
-        if previous == Some((session, extension)) {
-            return;
-        }
-        self.extensions.record(extension);
-        let (node_id, epoch) = (extension.node_id, ack.epoch);
-        let page = v1::ReportHistoryRequest { node_id, epoch, lease_extensions: vec![extension], ..Default::default() };
-        let (history, client) = (self.clone(), client.clone());
-        tokio::spawn(async move {
-            let confirm = async {
-                history.on_disk(|history| history.extensions.save()).await?;
-                client.report_history(page).await
-            };
-            if let Err(error) = confirm.await {
-                tracing::debug!(%error, "failed to confirm a lease extension; retrying");
-                *history.confirmed.lock().unwrap_or_else(PoisonError::into_inner) = None;
-            }
-        });
+    pub fn new(attempts: Attempts, files: Handle) -> Self {
+        Self { attempts, files, reported_epoch: Arc::default() }
     }
 
     /// Registers, and reports the history if the cluster asks for it. Also returns the undecided attempts.
@@ -166,8 +129,7 @@ impl History {
             parts.extend(self.read(token, unsettled.get(&token))?);
         }
         let is_last = unread.is_empty();
-        let lease_extensions = if is_last { self.extensions.all() } else { Vec::new() };
-        Ok((v1::ReportHistoryRequest { parts, is_last, lease_extensions, ..Default::default() }, unread))
+        Ok((v1::ReportHistoryRequest { parts, is_last, ..Default::default() }, unread))
     }
 
     /// Runs a file operation where it can't block the agent's other tasks.

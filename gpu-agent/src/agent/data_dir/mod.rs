@@ -10,7 +10,6 @@ mod file_id;
 pub mod gpu_history;
 pub mod io_watchdog;
 mod job_files;
-pub(super) mod lease_extensions;
 pub(super) mod owner_stamp;
 pub(super) mod path_support;
 pub(super) mod pinned_work;

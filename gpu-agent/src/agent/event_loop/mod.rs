@@ -371,7 +371,6 @@ impl Agent {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
                     self.clock.compare(clock::wall_ms(), ack.wall_unix_ms);
                     self.time.update(ack.wall_unix_ms);
-                    self.history.record_extension(&self.client, number, ack);
                     self.activity.request_stacks(&ack.dump_stacks);
                     if let Ok(members) = ack.members.parse() {
                         self.client.learn(members);

@@ -226,7 +226,7 @@ impl Agent {
                 tracing::debug!(token, %error, "failed to create the attempt's checkpoint log");
             }
         }
-        let history = History::new(&identity.dir, attempts.clone(), lane.handle.clone());
+        let history = History::new(attempts.clone(), lane.handle.clone());
         let max_token = fence.content.max_token;
         let weakly_held = if namespace.is_some() { weakly_held(&attempts, &fence, &boot) } else { BTreeMap::new() };
         let turnover = PrologEpilog::new(&options, &facts.name, backend.clone(), attempts.clone());

@@ -56,35 +56,21 @@ impl World {
         }
     }
 
-    /// Like the API, it announces the extension, waits for heartbeats, and skips leases with a silent node or no witness.
+    /// Like the API, it waits for heartbeats, and skips leases with a silent node.
     pub(crate) fn extend_leases(&mut self, at: usize, now_ms: u64) {
         let replica = &mut self.replicas[at];
         let Some(leader) = replica.leadership.as_deref_mut() else { return };
-        let (ttl_ms, mut tokens) = if let Some((ttl_ms, _)) = leader.extension.take_if(|(_, due_ms)| *due_ms <= now_ms)
-        {
-            let silent = leader.lease_tracker.unusable(&replica.state, now_ms);
-            let leases = replica.state.leases.iter();
-            let heard = leases.filter(|(_, lease)| !lease.value.parts.iter().any(|part| silent.contains(&part.node)));
-            (ttl_ms, heard.map(|(token, _)| *token).collect::<Vec<_>>())
-        } else if self.setup.has(Feature::ExtendedLeases) && leader.extension.is_none() && self.rng.chance(150) {
-            let ttl_ms = self.rng.pick(&[25_000, 90_000, 86_400_000, UNLIMITED_LEASE_TTL_MS]);
-            leader.extension = Some((ttl_ms, now_ms + 4_000));
-            (ttl_ms, Vec::new())
-        } else {
+        let Some((ttl_ms, _)) = leader.extension.take_if(|(_, due_ms)| *due_ms <= now_ms) else {
+            if self.setup.has(Feature::ExtendedLeases) && leader.extension.is_none() && self.rng.chance(150) {
+                let ttl_ms = self.rng.pick(&[25_000, 90_000, 86_400_000, UNLIMITED_LEASE_TTL_MS]);
+                leader.extension = Some((ttl_ms, now_ms + 4_000));
+            }
             return;
         };
-        let state = &self.replicas[at].state;
-        let witness = state.nodes.iter().map(|(id, _)| *id).find(|id| {
-            let disk = self.machine_of(state, *id).map(|agent| &self.nodes[agent].disk);
-            let stored = disk.and_then(|disk| disk.extensions.get(&state.meta.generation));
-            stored.is_some_and(|it| it.ttl_ms >= ttl_ms && it.next_node_id >= state.meta.next_node)
-        });
-        // `--hold` must also cover an extension without a witness, as an earlier release may have stored one.
-        let needs_witness = !self.setup.has(Feature::RestoreHold);
-        tokens.retain(|token| {
-            let lease = state.leases.get(token);
-            lease.is_some_and(|it| !needs_witness || state.missing_witness(&it.value, witness).is_none())
-        });
+        let silent = leader.lease_tracker.unusable(&replica.state, now_ms);
+        let leases = replica.state.leases.iter();
+        let heard = leases.filter(|(_, lease)| !lease.value.parts.iter().any(|part| silent.contains(&part.node)));
+        let tokens = heard.map(|(token, _)| *token).collect();
         self.enter(at, cmd_of("operator", Command::ExtendLeases { tokens, ttl_ms }), Waiter::Duty);
     }
 }

@@ -26,7 +26,7 @@ pub struct Backup {
 /// A run in which only the hold prevents an overlap. Jobs are queued at the backup, and then start on nodes that join
 /// later. These stay cut off for long after the restore, with extended leases of which no record is left.
 pub fn with_cut_off_nodes(seed: u64) -> (Setup, Vec<Timed>) {
-    let features = [Feature::RestoreHold, Feature::AddedNodes, Feature::ExtendedLeases].into();
+    let features = [Feature::LongJobs, Feature::AddedNodes, Feature::ExtendedLeases].into();
     let setup = Setup { agents: 5, jobs: 100, gpus: 4, ..Setup::with_features(seed, Some(100), features) };
     (setup, vec![Timed { at_ms: 12_000, fault: Fault::Restore { down_ms: 500, for_ms: 25_000 } }])
 }
@@ -55,11 +55,8 @@ impl World {
             self.net.cuts.push(NetworkPartition::Parted(agent));
             self.checkpoints.forget_agent(agent);
         }
-        let mut cmds = vec![cmd_of("operator", Command::Restore { generation: self.restores, within_ms: 0 })];
-        if self.setup.has(Feature::RestoreHold) {
-            cmds.push(cmd_of("operator", Command::HoldRestore));
-            self.nodes.iter_mut().for_each(|node| node.disk.extensions.clear());
-        }
+        let restore = Command::Restore { generation: self.restores, within_ms: 0 };
+        let cmds = vec![cmd_of("operator", restore), cmd_of("operator", Command::HoldRestore)];
         let entry = Entry {
             level: LEVEL,
             clock_ms: state.meta.clock_ms,

@@ -179,9 +179,6 @@ impl World {
                 self.version_event(agent, process_epoch, VersionEvent::Changed(changed.jobs));
             }
             StreamMessage::Message(_, message) => {
-                if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
-                    node.disk.extensions.extend(ack.lease_extension.map(|it| (it.generation, it)));
-                }
                 self.agent_step(agent, CoreEvent::FromLeader(message));
             }
             StreamMessage::Closed => {
@@ -383,9 +380,7 @@ impl World {
             }
             (Rpc::Register(..), Some(RpcResponse::Registered(reply))) if reply.wants_history => {
                 let unsettled = std::mem::take(&mut process.unsettled);
-                let extensions = node.disk.extensions.values().copied().collect();
-                return self
-                    .agent_call(agent, Rpc::History { parts: self.history(agent, &unsettled), extensions, reply });
+                return self.agent_call(agent, Rpc::History { parts: self.history(agent, &unsettled), reply });
             }
             (Rpc::Register(..), Some(RpcResponse::Registered(reply))) => {
                 self.agent_step(agent, CoreEvent::Undecided(Vec::new()));

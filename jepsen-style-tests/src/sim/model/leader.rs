@@ -28,7 +28,6 @@ use super::net::Clock;
 use super::planner::Planner;
 use super::upgrade::fits_level;
 use crate::sim::event::{Beat, Check, Endpoint, Event, Rpc, RpcResponse, StreamMessage};
-use crate::sim::features::Feature;
 use crate::sim::world::World;
 
 const GATHER_US: u64 = 20_000;
@@ -68,7 +67,7 @@ pub struct Leadership {
     pub lease_tracker: LeaseTracker,
     outages: OutageMonitor,
     pub fencing: fencing::policy::Policy,
-    /// The TTL of an extension that is announced, and when it takes effect.
+    /// The TTL of an extension that is requested, and when it takes effect.
     pub extension: Option<(u64, u64)>,
     pub stalls: StallDetector,
     pub idle: IdleMonitor,
@@ -201,13 +200,6 @@ impl World {
             Rpc::Checkpoint { token, serial, .. } => {
                 return self.enter(at, super::checkpoints::command(*token, *serial), waiter);
             }
-            // After a restore, a release asserts that no old attempt runs. Nobody knows that until the nodes are back.
-            // Under `--hold`, a release starts nothing.
-            Rpc::Propose { command: Command::Release { .. }, .. }
-                if self.restores > 0 && !self.setup.has(Feature::RestoreHold) && !self.is_calm_at(self.now) =>
-            {
-                return;
-            }
             Rpc::Propose { request, actor, command } => {
                 let cmd = Cmd { request: Some(*request), actor: actor.clone(), body: command.clone() };
                 return self.enter(at, cmd, waiter);
@@ -219,12 +211,11 @@ impl World {
                 },
                 Err(_) => return self.answer(at, &waiter, RpcResponse::RegisterRefused),
             },
-            Rpc::History { parts, extensions, reply } => {
+            Rpc::History { parts, reply } => {
                 let (state, node) = (&self.replicas[at].state, NodeId(reply.node_id));
                 let parts = parts.iter().filter_map(|part| requests::past_part(part.clone(), self.present(at)));
                 let parts = parts.filter(|part| state.wants_history() && state.is_interested_in(part)).collect();
-                let lease_extensions = requests::extension_reports(extensions);
-                Command::History(History { node, epoch: reply.epoch, parts, is_last: true, lease_extensions })
+                Command::History(History { node, epoch: reply.epoch, parts, is_last: true, ..History::default() })
             }
             Rpc::Report(request) => match requests::report(request.clone(), self.present(at)) {
                 Ok(report) => Command::Report(report),

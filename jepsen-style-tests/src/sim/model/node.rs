@@ -109,8 +109,6 @@ pub struct AttemptDir {
 pub struct Disk {
     pub fence: fence::FenceState,
     pub fence_lost: bool,
-    /// By generation.
-    pub extensions: BTreeMap<u32, proto::v1::LeaseExtension>,
     pub attempts: BTreeMap<u64, AttemptDir>,
     pub versions: super::versions::VersionDisk,
     pub results: super::results::ResultDisk,

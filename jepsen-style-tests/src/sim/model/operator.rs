@@ -58,14 +58,6 @@ impl World {
         let command = match reason {
             Reason::Held { holds, .. } if holds.user || holds.launch => release,
             Reason::LostNodes { .. } => release,
-            // By then, every node is back or off.
-            Reason::Held { holds, .. }
-                if holds.restore
-                    && self.is_calm_at(self.now)
-                    && state.restore_hold_ms(job).map_or(!holds.orphan, |ms| ms > MAX_WAIT_MS) =>
-            {
-                release
-            }
             Reason::CheckpointUnavailable { .. } if self.is_calm_at(self.now) => {
                 self.audit_unavailable(id);
                 Command::Release { job: id }

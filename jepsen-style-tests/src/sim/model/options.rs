@@ -56,7 +56,7 @@ pub fn add(setup: &Setup, job: &mut SubmitJob, n: usize, at_ms: u64) -> &'static
         job.spec.shape.host = HostResources::Whole;
     }
     // Only a job that outlives a restore and its original lease can run twice at once.
-    if setup.has(Feature::RestoreHold) && n.is_multiple_of(4) && job.spec.array().is_none() {
+    if setup.has(Feature::LongJobs) && n.is_multiple_of(4) && job.spec.array().is_none() {
         script.run_ms = script.run_ms.max(OUTLASTS_RESTORE_MS);
     }
     job.body.argv = script.argv();

@@ -1,7 +1,10 @@
-//! `ares backup confirm`: ends the hold of `restore --hold`.
+//! `ares backup confirm`: ends the hold of a restore.
 //!
-//! Only the operator can vouch for nodes that the backup lacks. The leader checks the rest: each node of the backup must
+//! Only the admin can vouch for nodes that the backup lacks. The leader checks the rest: each node of the backup must
 //! have reported, or be named as off, so that a node with a wrong server address is not overlooked.
+//!
+//! Likewise, only the admin knows who has lost access since the backup. The request must have a code that depends on the
+//! roles and tokens, so that no script or older client admits them unseen.
 
 use std::collections::BTreeSet;
 
@@ -28,11 +31,12 @@ impl Api {
         let state = self.replica.state();
         match state.meta.restore_hold {
             RestoreHold::None => {
-                return Err(error::refusal(reason::CONFLICT, "the cluster was not restored with --hold"));
+                return Err(error::refusal(reason::CONFLICT, "no restore awaits a confirmation"));
             }
             RestoreHold::Confirmed => return Ok(()),
             RestoreHold::Unconfirmed => {}
         }
+        check_reviewed(&state, &request.review_code)?;
         let off: BTreeSet<NodeId> =
             request.off_nodes.iter().map(|name| self.node_by_name(name)).collect::<Result<_, _>>()?;
         if let Some(node) = off.iter().find(|node| context.links.is_connected(**node)) {
@@ -61,6 +65,29 @@ impl Api {
         }
         Ok(())
     }
+}
+
+fn check_reviewed(state: &State, given_code: &str) -> Result<(), Status> {
+    let review_code = review_code(state);
+    if !state.is_secure() || given_code == review_code {
+        return Ok(());
+    }
+    let what = if given_code.is_empty() {
+        "the restore is not confirmed yet, since that admits the backup's users and tokens again"
+    } else {
+        "the restore is not confirmed yet, since the code is not that of the current roles and tokens"
+    };
+    Err(with_cause(reason::CONFLICT, Cause::AccessUnreviewed { review_code }, what))
+}
+
+/// Changes with each restore, and with any role or token.
+fn review_code(state: &State) -> String {
+    let mut listing = format!("{}\n", state.meta.restore_token);
+    listing.extend(state.people.iter().map(|(name, person)| format!("role {name} {}\n", person.role.name())));
+    listing.extend(state.access.iter().map(|(_, token)| format!("token {}\n", hex::encode(token.secret))));
+    let service_tokens = state.services.iter().flat_map(|(_, service)| service.tokens.values());
+    listing.extend(service_tokens.map(|token| format!("service token {}\n", hex::encode(token.secret))));
+    hex::encode(&trust::hash(listing.as_bytes())[..4])
 }
 
 fn check_reported(state: &State, off: &BTreeSet<NodeId>) -> Result<(), Status> {

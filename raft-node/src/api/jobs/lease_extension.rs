@@ -1,11 +1,7 @@
 //! Extends the leases of running attempts, so that they survive a planned outage of the replicas.
 //!
-//! An extension has three steps:
-//!
-//! 1. Announce it, and wait for a *witness*: a node that could tell a restored cluster of it.
-//!    `statemachine::apply::restore::extensions` explains why.
-//! 2. Extend each lease that has a witness, and whose nodes will all apply the new TTL.
-//! 3. Wait until those nodes have heard of it. The reply counts only their attempts, and names the other nodes.
+//! It extends each lease whose nodes all respond, and waits until they have heard of it. The reply counts only their
+//! attempts, and names the other nodes.
 //!
 //! Clients abandon a request after 5 s and repeat it. The repetition must finish in time, so nothing here
 //! waits for a node that is known to be silent.
@@ -15,7 +11,7 @@ use std::time::Duration;
 
 use api_model::view;
 use proto::{error, v1};
-use statemachine::record::{Lease, LeaseExtension};
+use statemachine::record::Lease;
 use statemachine::{Command, NodeId, State, Token};
 use tonic::Status;
 
@@ -37,18 +33,13 @@ impl Api {
             return Err(error::invalid_fields(&[("lease".into(), "must be 10 s to 24 h, or unlimited".into())]));
         }
         let mut silent_nodes = context.silent_nodes(&state);
-        let mut witness = None;
         let grows = |lease: &Lease| lease.ttl_ms < ttl_ms && state.is_extendable(lease);
         if state.leases.iter().any(|(_, lease)| grows(&lease.value)) {
-            // Agents learn of the extension before it takes effect, so that they can report it after a restore.
-            self.commit(None, author.actor(), Command::ExtendLeases { tokens: Vec::new(), ttl_ms }).await?;
             let responding = state.nodes.iter().map(|(id, _)| *id).filter(|id| !silent_nodes.contains(id)).collect();
             silent_nodes.extend(await_heartbeats(&context, responding).await);
-            let best = best_witness(&state, &silent_nodes);
-            witness = await_witness(&context, &state, ttl_ms, best).await;
         }
 
-        let (mut tokens, mut skipped) = select_leases(&state, ttl_ms, witness, &silent_nodes);
+        let (mut tokens, mut skipped) = select_leases(&state, ttl_ms, &silent_nodes);
         for tokens in tokens.chunks(MAX_LEASES_PER_COMMAND) {
             self.commit(None, author.actor(), Command::ExtendLeases { tokens: tokens.to_vec(), ttl_ms }).await?;
         }
@@ -72,21 +63,12 @@ fn nodes_of(state: &State, token: Token) -> Vec<NodeId> {
     lease.value.parts.iter().map(|part| part.node).collect()
 }
 
-/// The oldest node that can store an announcement. No other is in more backups.
-fn best_witness(state: &State, silent_nodes: &BTreeSet<NodeId>) -> Option<NodeId> {
-    state.nodes.iter().map(|(id, _)| *id).find(|id| !silent_nodes.contains(id))
-}
-
 /// The leases that can be extended or are long enough already, and the nodes that block the others.
-fn select_leases(
-    state: &State,
-    ttl_ms: u64,
-    witness: Option<NodeId>,
-    silent_nodes: &BTreeSet<NodeId>,
-) -> (Vec<Token>, BTreeSet<NodeId>) {
+fn select_leases(state: &State, ttl_ms: u64, silent_nodes: &BTreeSet<NodeId>) -> (Vec<Token>, BTreeSet<NodeId>) {
     let (mut tokens, mut skipped) = (Vec::new(), BTreeSet::new());
     for (token, lease) in state.leases.iter().filter(|(_, lease)| state.is_extendable(&lease.value)) {
-        let blocking = blocking_nodes(state, &lease.value, witness, silent_nodes);
+        let mut blocking = nodes_of(state, *token);
+        blocking.retain(|id| silent_nodes.contains(id) || !state.nodes.contains(id));
         if lease.value.ttl_ms >= ttl_ms || blocking.is_empty() {
             tokens.push(*token);
         } else {
@@ -94,44 +76,6 @@ fn select_leases(
         }
     }
     (tokens, skipped)
-}
-
-/// The nodes to name if the lease can't be extended; empty if it can.
-fn blocking_nodes(
-    state: &State,
-    lease: &Lease,
-    witness: Option<NodeId>,
-    silent_nodes: &BTreeSet<NodeId>,
-) -> Vec<NodeId> {
-    let mut nodes: Vec<NodeId> = lease.parts.iter().map(|part| part.node).collect();
-    match state.missing_witness(lease, witness) {
-        // With a witness, only nodes that would ignore the new TTL stand in the way.
-        None => nodes.retain(|id| silent_nodes.contains(id) || !state.nodes.contains(id)),
-        // Without one, all of the lease's nodes are named, and the node that could be its witness.
-        Some(missing) => nodes.push(missing),
-    }
-    nodes
-}
-
-/// The oldest node that has confirmed that it has stored the extension.
-fn oldest_witness(context: &LeaderContext, wanted: LeaseExtension) -> Option<NodeId> {
-    let stored = crate::mutex::locked(&context.stored_extensions);
-    stored.iter().find(|(_, extension)| extension.covers(wanted)).map(|(id, _)| *id)
-}
-
-/// Returns the oldest node that has stored the extension, once it covers all leases that `best` would, or after one
-/// interval.
-async fn await_witness(context: &LeaderContext, state: &State, ttl_ms: u64, best: Option<NodeId>) -> Option<NodeId> {
-    let (began_ms, wanted) = (context.now_ms(), LeaseExtension { ttl_ms, next_node: state.meta.next_node });
-    loop {
-        let witness = oldest_witness(context, wanted);
-        let covers = |node, lease: &Lease| state.missing_witness(lease, node).is_none();
-        let suffices = state.leases.iter().all(|(_, it)| covers(witness, &it.value) || !covers(best, &it.value));
-        if suffices || context.now_ms() - began_ms >= HEARTBEAT_INTERVAL_MS {
-            return witness;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }
 
 /// Returns the nodes that send no heartbeat within two intervals, or before their heartbeat timeout.

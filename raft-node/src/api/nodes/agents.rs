@@ -140,22 +140,12 @@ impl v1::agents_server::Agents for Api {
         request: Request<v1::ReportHistoryRequest>,
     ) -> Result<Response<v1::ReportHistoryReply>, Status> {
         let (present, machine) = (self.present_time(&*self.context()?), CallingMachine::from_request(&request));
-        let v1::ReportHistoryRequest { node_id, epoch, parts, is_last, lease_extensions } = request.into_inner();
+        let v1::ReportHistoryRequest { node_id, epoch, parts, is_last } = request.into_inner();
         let node = NodeId(node_id);
         self.replica.with_state(|state| machine.check(state, node))?;
-        let lease_extensions = requests::extension_reports(&lease_extensions);
-        // On any page but the last, an extension confirms that the agent has stored it.
-        if let Some(stored) = lease_extensions.first().filter(|_| !is_last)
-            && self
-                .replica
-                .with_state(|state| stored.generation == state.meta.generation && state.nodes.contains(&node))
-        {
-            let context = self.context()?;
-            crate::mutex::locked(&context.stored_extensions).entry(node).or_default().merge(stored.extension);
-        }
         if self.replica.with_state(State::wants_history) {
             let parts = parts.into_iter().filter_map(|part| requests::past_part(part, present)).collect();
-            self.commit_history(History { node, epoch, parts, is_last, lease_extensions }).await?;
+            self.commit_history(History { node, epoch, parts, is_last, ..History::default() }).await?;
         }
         let undecided = self.replica.with_state(|state| state.undecided_on(node)).iter().map(|token| token.0).collect();
         Ok(Response::new(v1::ReportHistoryReply { undecided }))

@@ -34,7 +34,7 @@ impl Api {
             }
         }
         let is_awaited = self.replica.with_state(|state| state.awaited_nodes().any(|node| node == page.node));
-        if is_last && (is_awaited || !page.lease_extensions.is_empty()) {
+        if is_last && is_awaited {
             commit(&History { is_last, ..page }).await?;
         }
         Ok(())

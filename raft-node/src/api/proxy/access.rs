@@ -8,7 +8,7 @@ use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
 use crate::auth::authenticate::{Person, PresentedCredentials};
-use crate::auth::grants;
+use crate::auth::{grants, restore_hold};
 use crate::replica::Replica;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,6 +51,9 @@ impl Caller {
         let (reason, message) = match (self, state.service(name)) {
             (Self::Token(hash), found) if !found.is_some_and(|it| state.accepts_service_token(it, hash, now_ms)) => {
                 (reason::LOGIN_NEEDED, "the token has expired, was revoked, or is for another service".to_owned())
+            }
+            (Self::Token(_), _) if state.is_restore_unconfirmed() && state.is_secure() => {
+                return Err(restore_hold::refusal("service tokens"));
             }
             (Self::User(person), _) if grants::is_revoked(&person.grant(person.role), state, now_ms) => {
                 (reason::LOGIN_NEEDED, format!("the credential or role of {} has changed", person.name))

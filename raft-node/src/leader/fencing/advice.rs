@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use statemachine::record::{FenceStatus, NodeAdmin, PartState, Phase, RestoreHold};
+use statemachine::record::{FenceStatus, NodeAdmin, PartState, Phase};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use super::policy::{CALL_TIMEOUT_MS, Refusal, is_unlisted};
@@ -30,10 +30,6 @@ pub fn for_job(
         if state.allocs.get(node).is_some_and(|alloc| alloc.orphans.iter().any(|orphan| orphan.job == id)) {
             notes.push(silence_note(state, *node, fencing_obstacle(state, *node, suspended)));
         }
-    }
-    // The operator's confirmation covers the nodes that were added since the backup.
-    if state.meta.restore_hold == RestoreHold::None {
-        notes.extend(restore_notes(state, id, silent));
     }
     notes
 }
@@ -75,26 +71,6 @@ fn silence_note(state: &State, node: NodeId, obstacle: Option<String>) -> String
     let name = state.node_name(node);
     let situation = obstacle.unwrap_or_else(|| format!("{name} is silent, and may still run the job"));
     format!("{situation}. If the node is off, run ares node confirm-dead {name}")
-}
-
-fn restore_notes(state: &State, id: JobId, silent: &BTreeSet<NodeId>) -> Vec<String> {
-    let mut notes = Vec::new();
-    if state.may_have_unadopted_attempt(id) && state.awaited_nodes().any(|node| silent.contains(&node)) {
-        notes.push(
-            "a node that has not reported may know of extended leases. Before you confirm it dead or remove it, make \
-             sure that every node added since the backup has reconnected or is off"
-                .to_owned(),
-        );
-    }
-    let extension_ms = state.unreported_extension_ms();
-    if state.jobs.get(&id).is_some_and(|job| job.value.holds.restore && job.value.spec.lease_ttl_ms < extension_ms) {
-        notes.push(format!(
-            "leases were extended to {} after the backup, and a node that was added since has not reconnected. Reconnect \
-             it, or make sure that it is off and run ares release {id}",
-            api_model::view::spelled(extension_ms)
-        ));
-    }
-    notes
 }
 
 pub fn for_node(state: &State, id: NodeId, suspended: Option<&String>) -> Vec<String> {

@@ -114,23 +114,12 @@ pub fn answer_to(
             tokens: tokens.into_iter().map(|token| token.0).collect(),
             incarnation: state.meta.generation,
             nodes: state.nodes.len() as u32,
-            lease_extension: lease_extension(state, node),
             ..Default::default()
         }),
         HeartbeatResponse::Reregister { superseded, reason } => {
             v1::leader_message::What::Reregister(v1::Reregister { reason, superseded })
         }
     }
-}
-
-fn lease_extension(state: &State, node: NodeId) -> Option<v1::LeaseExtension> {
-    let current = state.meta.lease_extensions.current;
-    (current.ttl_ms > 0).then_some(v1::LeaseExtension {
-        generation: state.meta.generation,
-        ttl_ms: current.ttl_ms,
-        next_node_id: current.next_node,
-        node_id: node.0,
-    })
 }
 
 /// Always true, except where a test plants the bug.

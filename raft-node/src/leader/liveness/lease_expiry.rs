@@ -212,7 +212,7 @@ impl LeaseTracker {
                 let Some(epoch) = state.nodes.get(&part.node).map(|record| record.value.epoch) else { continue };
                 // Once proposed, an end is proposed until it is applied, even if the agent is heard again.
                 let is_due = self.is_ending(token, part.node)
-                    || (may_expire && self.is_silent(state, token, lease, part, epoch, now_ms));
+                    || (may_expire && self.is_silent(token, lease, part, epoch, now_ms));
                 if is_due && record_proposal(&mut self.ending, (token, part.node), now_ms) {
                     silent.entry((part.node, epoch)).or_default().push(token);
                 }
@@ -222,7 +222,7 @@ impl LeaseTracker {
     }
 
     /// Whether the lease inequality allows this part to be ended. `epoch` is its node's current one.
-    fn is_silent(&mut self, state: &State, token: Token, lease: &Lease, part: &Part, epoch: u64, now_ms: u64) -> bool {
+    fn is_silent(&mut self, token: Token, lease: &Lease, part: &Part, epoch: u64, now_ms: u64) -> bool {
         let node = part.node;
         let since_ms = if part.epoch == epoch {
             // A node may have received its first lease in this term without having sent a heartbeat.
@@ -232,9 +232,7 @@ impl LeaseTracker {
             // first saw that.
             *self.unlisted.entry((token, node)).or_insert(now_ms)
         };
-        // A node that has not reported since a restore may hold a longer lease than the backup shows.
-        let is_unreported = state.meta.reconciliation.as_ref().is_some_and(|it| it.awaited.contains(&node));
-        let ttl_ms = lease.ttl_ms.max(if is_unreported { state.past_extension_ms() } else { 0 });
+        let ttl_ms = lease.ttl_ms;
         if planted(Bug::NoMargin) {
             return now_ms > since_ms + ttl_ms;
         }

@@ -178,17 +178,14 @@ fn a_restored_lease_does_not_expire_until_its_job_is_released() {
 }
 
 #[test]
-fn a_restored_lease_expires_only_after_its_extended_ttl() {
+fn a_restored_lease_outlasts_a_release_before_the_confirmation() {
     let mut site = Site::new();
     site.start();
-    site.world.run(Command::ExtendLeases { tokens: Vec::new(), ttl_ms: 100 * TTL_MS });
     site.world.run(Command::Restore { generation: 9, within_ms: 0 });
+    site.world.run(Command::HoldRestore);
     site.world.run(Command::Release { job: statemachine::JobId(1) });
     site.tracker = LeaseTracker::new(&site.world.state, 0);
-    for (now_ms, is_ending) in [(0, false), (100 * TTL_MS, false), (102 * TTL_MS, true)] {
-        site.due(now_ms);
-        assert_eq!(site.tracker.is_ending(site.token, site.node), is_ending, "at {now_ms}");
-    }
+    assert_eq!([site.due(0), site.due(100 * TTL_MS)], [vec![], vec![]]);
 }
 
 #[test]

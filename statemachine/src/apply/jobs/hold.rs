@@ -6,7 +6,7 @@
 //!
 //! Release ends the user's hold, the hold after too many excused attempts or lost nodes (their count starts anew), and the hold of a
 //! restore (the user thereby confirms that no old attempt runs). From level 2 on that one stays while there is another
-//! to end: the user may only repeat a release that the restore forgot. Under `restore --hold` it stays too. The hold for an orphan ends by itself. Of an
+//! to end: the user may only repeat a release that the restore forgot. Until a restore is confirmed it stays too. The hold for an orphan ends by itself. Of an
 //! array it also releases the tasks that were held before they began, and from level 4 on those held afterwards, as by
 //! idle reclaim. If there is no such hold to end, a job whose managed checkpoint is unavailable starts over.
 //!

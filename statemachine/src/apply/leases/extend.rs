@@ -1,5 +1,5 @@
 //! ExtendLeases: raises the TTL of running attempts. A TTL never shrinks, since an agent may already count on it.
-//! Guests keep theirs, on which their home relies. Without tokens it only announces the extension (`restore::extensions`).
+//! Guests keep theirs, on which their home relies.
 //!
 //! Refuses INVALID_SPEC. Emits the leases.
 

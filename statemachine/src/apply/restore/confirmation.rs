@@ -1,9 +1,8 @@
-//! HoldRestore and ConfirmRestore: the operator, instead of a timer, says when a restored cluster may start jobs.
+//! HoldRestore and ConfirmRestore: an admin says when a restored cluster may start jobs.
 //!
-//! A backup cannot know of nodes that joined after it, or for how long their leases last. An ordinary restore waits for
-//! one lease period and for the extensions that agents report, which is too short if those reports are lost. Under this
-//! hold no job starts or is lent, and no recovered result is committed, until the operator confirms that every node is
-//! connected or off. No unknown attempt can be alive then, so the jobs' own `restore` holds end too.
+//! A backup cannot know of nodes that joined after it, or for how long their leases last. So no job starts or is lent,
+//! and no recovered result is committed, until an admin confirms that every node is connected or off. No unknown attempt
+//! can be alive then, so the jobs' own `restore` holds end too.
 //!
 //! HoldRestore refuses CONFLICT unless a restore is being reconciled. ConfirmRestore refuses CONFLICT without the hold,
 //! and while a node of the backup has neither reported nor been confirmed dead.
@@ -28,7 +27,7 @@ pub(crate) fn hold(state: &mut State) -> Result<Reply, Rejection> {
 
 pub(crate) fn confirm(state: &mut State) -> Result<Reply, Rejection> {
     if state.meta.restore_hold == RestoreHold::None {
-        return Err(Rejection::new(Code::Conflict, "the cluster was not restored with --hold"));
+        return Err(Rejection::new(Code::Conflict, "no restore awaits a confirmation"));
     }
     if state.awaited_nodes().next().is_some() {
         let nodes = abbreviate_names(state.awaited_nodes().map(|node| state.node_name(node)));
@@ -48,7 +47,7 @@ pub(super) fn forget(state: &mut State) {
 }
 
 impl State {
-    /// Whether no job may start, because the operator has not confirmed a restore yet.
+    /// Whether no job may start, because no admin has confirmed the restore yet.
     pub fn is_restore_unconfirmed(&self) -> bool {
         self.meta.restore_hold == RestoreHold::Unconfirmed
     }

@@ -10,8 +10,10 @@
 //! | issued tokens | the generation (their high bits) increases, so no token is reused |
 //! | been restored from the same backup in the same minute | tokens are offset by the millisecond, job IDs randomly |
 //! | issued job, node and session IDs, and revisions | the counters skip past any value that it can have reached |
-//! | started other attempts of known jobs | each live job has the `restore` hold until such a lease has expired |
-//! | extended leases | the hold covers the longest one that agents report (`extensions`) |
+//! | started other attempts of known jobs | each live job has the `restore` hold |
+//! | added nodes, or extended leases | no job starts until an admin confirms the restore (`confirmation`) |
+//! | revoked roles or tokens | replicas refuse users until then |
+//! | used invitations | they are dropped |
 //! | registered agents again | epochs jump: every agent must register anew and list what runs |
 //! | started work on nodes | a node accepts no work until its agent has registered |
 //! | saved or moved managed checkpoints | no copy is deleted until a newer checkpoint is durable |
@@ -27,9 +29,9 @@
 //!   are adopted (`adopt`); below level 3 they are killed as orphans.
 //! - Recovered results are deferred until all nodes and partners have reported, since a later attempt may have run.
 //!
-//! A job's hold ends on `Release`, when its newest attempt is found running, or once all nodes of the backup have
-//! reported and its lease duration has passed. That wait covers nodes that joined after the backup. With
-//! `restore --hold`, the operator's word replaces it (`confirmation`).
+//! A job's hold ends when its newest attempt is found running, or with the confirmation. Up to level 6 a restore could
+//! lack `HoldRestore`. In such a log the hold ends on `Release`, or once all nodes of the backup have reported and the
+//! job's lease duration has passed (`extensions`).
 //!
 //! Refuses GENERATION_STALE, LIMIT. Its work is not bounded: it runs once, before there are clients.
 
@@ -93,6 +95,9 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
         let awaited = state.nodes.iter().filter(|(_, node)| !node.value.admin.is_revoked()).map(|(id, _)| *id);
         state.meta.reconciliation = Some(Reconciliation { awaited: awaited.collect() });
     }
+    if state.meta.level >= 7 {
+        drop_invitations(state);
+    }
     end_sessions(state, ctx)?;
     end_watches(state, ctx);
     DONE
@@ -153,6 +158,13 @@ fn distrust_nodes(state: &mut State, ctx: &mut Ctx<'_>) {
         }
         state.show_node(ctx, id);
     }
+}
+
+/// An invitation works once, and may have been used since the backup. A partner that has used its own may still have to
+/// finish its join.
+fn drop_invitations(state: &mut State) {
+    state.meta.invitations.clear();
+    state.meta.federation.invitations.retain(|invitation| invitation.used_by.is_some());
 }
 
 fn end_sessions(state: &mut State, ctx: &mut Ctx<'_>) -> Result<(), Rejection> {

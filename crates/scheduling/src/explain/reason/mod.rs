@@ -402,7 +402,7 @@ impl Reason {
                 return "start their agents; for a node that is dead, run ares node confirm-dead NODE";
             }
             Reason::RestoreUnconfirmed => {
-                return "an operator runs ares backup confirm, once every node is connected or off";
+                return "an admin runs ares backup confirm, once every node is connected or off";
             }
             Reason::Held { .. } => return "wait: it starts automatically once no node can still be running it",
             Reason::Quota { hit, .. } if is_permanent_limit(hit) => {
