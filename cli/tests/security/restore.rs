@@ -1,13 +1,14 @@
 //! Who gets into a secure cluster after a restore.
 
+use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 use test_cluster::http;
 
 use super::authentication::token;
-use crate::harness::{Cluster, Ran, ares, run, skipped};
+use crate::harness::{Cluster, Ran, account, ares, run, skipped};
 
 const UNCONFIRMED: &str = "RESTORE_UNCONFIRMED";
 const NOBODY: u32 = 65_534;
@@ -27,7 +28,7 @@ fn review(cluster: &Cluster) -> (Vec<String>, String) {
     let rows: Vec<Value> = serde_json::from_str(&out).unwrap();
     let line = |row: &Value| ["kind", "name", "user", "role"].map(|key| row[key].as_str().unwrap()).join(" ");
     let error: Value = serde_json::from_str(&err).unwrap();
-    (rows.iter().map(line).collect(), error["details"]["review_code"].as_str().unwrap().to_owned())
+    (rows.iter().map(line).collect(), error["values"]["review_code"].as_str().unwrap().to_owned())
 }
 
 #[test]
@@ -43,9 +44,14 @@ fn a_restore_admits_users_only_once_an_admin_has_reviewed_them() {
     let caller = cluster.ares(&["service", "token", "create", "chat", "--name", "ci", "--expires", "1h"]).ok().out;
     let invitation = cluster.ares(&["invite", "--join-token", &cluster.token, "-o", "name"]).ok().out;
     let [dir, copy, new, key] = ["", "copy", "new", "r0/ca.key"].map(|name| cluster.path(name).display().to_string());
-    let script = format!("cd '{dir}'; until [ -e go ]; do sleep 0.1; done; ares queue && touch admitted");
+    let script = format!("echo started; cd '{dir}'; until [ -e go ]; do sleep 0.1; done; ares queue && touch admitted");
     let job = cluster.submit(&["--retries", "0"], &script);
     cluster.until("the job runs", |cluster| cluster.json(&["show", &job])["state"] == "RUNNING");
+    let mut follow = cluster.command(&["logs", "-f", &job]);
+    follow.env("ARES_TOKEN", token(&cluster, &account())).stdout(Stdio::piped());
+    let mut follower = follow.spawn().unwrap();
+    let mut output = BufReader::new(follower.stdout.take().unwrap()).lines();
+    assert_eq!(output.next().unwrap().unwrap(), "started");
     cluster.ares(&["backup", "save", &copy, "--join-token", &cluster.token, "--ca-key", &key]).ok();
     let members = cluster.json(&["cluster", "members"]);
     cluster.kill_replica(0);
@@ -90,4 +96,5 @@ fn a_restore_admits_users_only_once_an_admin_has_reviewed_them() {
     cluster.ares(&["backup", "confirm", &code]).ok();
     assert_eq!([refusal_of(&alice), refusal_of(&mallory)], [Value::Null, "LOGIN_NEEDED".into()]);
     cluster.ares(&["wait", &job]).ok();
+    assert!(follower.wait().unwrap().success(), "a command that follows a job waits for the confirmation");
 }

@@ -469,7 +469,7 @@ def restore(lab: Lab) -> None:
     lab.start_replica("r1")
     eventually("the restored cluster answers", lambda: lab.root.succeeds("ares people"))
     equal(olga.error("queue")["code"], "RESTORE_UNCONFIRMED", "a user before the confirmation")
-    review_code = lab.root.error("backup confirm")["details"]["review_code"]
+    review_code = lab.root.error("backup confirm")["values"]["review_code"]
     eventually("every node has reported", lambda: lab.root.succeeds(f"ares backup confirm {review_code}"))
     for name in ("r2", "r3"):
         lab.join_replica(name)

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use proto::{Client, Error, Patience, v1};
+use proto::{Client, Error, Patience, reason, v1};
 use tokio_stream::StreamExt;
 
 use super::calls::{known, read_mode};
@@ -46,12 +46,23 @@ impl Follower {
     }
 
     /// Makes a call about this job.
-    pub async fn call<T>(&self, job_id: u64, call: impl AsyncFnOnce(Client) -> Result<T, Error>) -> Result<T, Error> {
+    pub async fn call<T>(&self, job_id: u64, call: impl AsyncFn(Client) -> Result<T, Error>) -> Result<T, Error> {
         let client = match self.answered.get() {
             true => self.client.with_patience(self.then),
             false => self.client.clone(),
         };
-        let calling = call(client);
+        let began = Instant::now();
+        let calling = async {
+            loop {
+                let answer = call(client.clone()).await;
+                // For a job that was running, the outage lasts until the restore is confirmed.
+                let is_held = answer.as_ref().is_err_and(|error| error.reason() == reason::RESTORE_UNCONFIRMED.name);
+                if !is_held || !self.answered.get() || began.elapsed() >= self.then.call {
+                    return answer;
+                }
+                tokio::time::sleep(ADOPTION_POLL_INTERVAL).await;
+            }
+        };
         tokio::pin!(calling);
         let answer = tokio::select! {
             answer = &mut calling => answer,
