@@ -86,6 +86,7 @@ impl Rpc {
             | Rpc::ReportsGetEfficiency
             | Rpc::PeopleListPeople
             | Rpc::PeopleListTokens
+            | Rpc::PeopleSignIn
             | Rpc::LocksValidate
             | Rpc::MetricsScrape
             | Rpc::EtcdKVRange
@@ -104,6 +105,8 @@ impl Rpc {
             | Rpc::EtcdAuthAuthenticate => (Anyone, Nothing),
 
             Rpc::PartnersDownloadLentUpload => (Anyone, Nothing),
+            // The request has the session's secret, and a user who has lost their role can still sign out.
+            Rpc::PeopleSignOut => (Anyone, Nothing),
 
             Rpc::JobsSubmitJob
             | Rpc::JobsSubmitJobs
@@ -235,6 +238,8 @@ impl Rpc {
         match self {
             // Only the leader receives node heartbeats.
             Rpc::ClusterListNodes | Rpc::ClusterListUnheard | Rpc::ReportsGetIdle => false,
+            // A viewer may make this change.
+            Rpc::PeopleSignIn => false,
             // Only the leader receives lease keep-alives.
             Rpc::EtcdLeaseLeaseTimeToLive => false,
             Rpc::UploadsDownload | Rpc::UploadsExport | Rpc::PartnersDownloadLentUpload => true,

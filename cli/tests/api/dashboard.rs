@@ -197,6 +197,10 @@ fn a_secure_dashboard_requires_a_valid_token() {
     ask(here, &format!("POST /jobs/{other}/cancel"), &[&cookie, &origin], "").expect_status(403);
     ask(here, &format!("POST /jobs/{own}/cancel"), &[&cookie, &origin], "").expect_status(303);
     assert_eq!(cluster.json(&["show", own])["result"]["cancelled_by"], "alice");
+    ask(here, "GET /cluster", &[&cookie], "").shows(&["Sign out"]);
+    ask(here, "POST /logout", &[&origin], "").expect_status(401);
+    ask(here, "POST /logout", &[&cookie, &origin], "").expect_status(200);
+    cluster.until("signing out stops ares open", |_| opened.0.try_wait().expect("a child").is_some());
 
     if Command::new("curl").arg("--version").output().is_err() {
         return eprintln!("SKIPPED: the cookie over TLS, since curl does not start; the package curl has it");
@@ -216,4 +220,63 @@ fn a_secure_dashboard_requires_a_valid_token() {
     curl("/cluster", &["-H", &cookie]).expect_status(200).shows(&["Youalice"]);
     cluster.ares(&["token", "revoke", "alice"]).ok();
     curl("/", &["-H", &cookie]).expect_status(401).shows(&["The token was revoked"]);
+}
+
+/// A request over TLS, as a page of the replica at `at` would send it.
+fn curl(at: &str, path: &str, args: &[&str]) -> Command {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--insecure", "--include", "--no-buffer", "--noproxy", "*"]);
+    curl.args(["-H", &format!("Origin: https://{at}")]).args(args).arg(format!("https://{at}{path}"));
+    curl
+}
+
+fn fetch(at: &str, path: &str, args: &[&str]) -> Response {
+    Response::parse(&String::from_utf8_lossy(&curl(at, path, args).output().expect("it ends").stdout))
+}
+
+#[test]
+fn signing_out_ends_the_session_and_its_streams_but_not_the_token() {
+    if Command::new("curl").arg("--version").output().is_err() {
+        return crate::harness::skipped("dashboard sessions need curl, for TLS");
+    }
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.join();
+    cluster.agent("n1", &[]);
+    let create = |role: &str| cluster.ares(&["token", "create", "--name", role, "--role", role, "--expires=1h"]).ok();
+    let [admin, viewer] = ["admin", "viewer"].map(|role| create(role).out.trim_end().to_owned());
+    let job = cluster.submit(&[], "while echo tick; do sleep 0.1; done");
+    cluster.until("the job runs", |cluster| cluster.json(&["show", &job])["state"] == "RUNNING");
+    let servers = cluster.servers.clone();
+    let sign_in = |at: &str, token: &str| fetch(at, "/login", &["-d", &format!("token={token}")]);
+    let status = |at: &str, header: &str| fetch(at, "/v1/jobs", &["-H", header]).status;
+
+    let kept = sign_in(&servers[1], &viewer).expect_status(303).cookie();
+    assert_eq!(status(&servers[1], &kept), 200);
+    fetch(&servers[0], &format!("/v1/jobs/{job}/cancel"), &["-H", &kept, "-X", "POST"]).expect_status(403);
+    // Without a session, the request falls back to the local account.
+    let with_token =
+        fetch(&servers[0], "/cluster", &["-H", &format!("Cookie: __Host-ares={}", token(&cluster, "ann"))]);
+    assert!(!with_token.text().contains("Youann"), "a token is no session");
+
+    // One of them is a follower.
+    for at in &servers {
+        let [cookie, other] = [(); 2].map(|()| sign_in(at, &admin).expect_status(303).cookie());
+        assert!(!cookie.contains(&admin[admin.len() - 32..]), "{cookie}");
+        let session = cookie.split_once('=').expect("a value").1;
+        sign_in(at, session).expect_status(401);
+        let mut follow = curl(at, &format!("/v1/jobs/{job}/logs?follow=true"), &["-H", &cookie]);
+        let mut tab = Opened(follow.stdout(Stdio::piped()).spawn().expect("it starts"));
+        let mut lines = BufReader::new(tab.0.stdout.take().expect("piped")).lines();
+        assert!(lines.any(|line| line.expect("text").contains("tick")));
+
+        fetch(at, "/logout", &["-H", &cookie, "-X", "POST"]).expect_status(303);
+        cluster.until("the other tab's output ends", |_| tab.0.try_wait().expect("a child").is_some());
+        cluster.until("no replica takes the cookie", |_| servers.iter().all(|at| status(at, &cookie) == 401));
+        assert_eq!([status(at, &other), status(at, &format!("Authorization: Bearer {admin}"))], [200; 2]);
+    }
+
+    (0..2).for_each(|at| cluster.kill_replica(at));
+    (0..2).for_each(|at| cluster.restart_replica(at));
+    cluster.until("the cluster is back", |cluster| cluster.ares(&["cancel", &job]).code == 0);
+    assert_eq!(status(&servers[0], &kept), 200);
 }

@@ -10,6 +10,7 @@
 mod acceptor;
 mod access_token;
 mod allowed_accounts;
+mod browser_session;
 mod certificate_authority;
 mod certificate_verifier;
 mod error;
@@ -31,6 +32,7 @@ use std::str::FromStr;
 pub use acceptor::{Accepted, Account, PeerInfo, Via, is_same_host};
 pub use access_token::{AccessToken, SERVICE_TOKEN_PREFIX};
 pub use allowed_accounts::AllowedAccounts;
+pub use browser_session::BrowserSession;
 pub use certificate_authority::{Authority, Certificate, Key, key_of_machine};
 pub use certificate_verifier::{is_signed, signer};
 pub use error::TlsError;

@@ -19,6 +19,7 @@ use proto::server::{self, AccountDenied, Port};
 use proto::v1::tenants_client::TenantsClient;
 use proto::{Client, Secret, error, reason, v1};
 use tokio::net::TcpListener;
+use tokio::sync::Notify;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::util::BoxCloneSyncService;
@@ -40,6 +41,8 @@ const LOGIN_PATH: &str = "/enter";
 /// Age up to which the addresses of agents are reused.
 const AGENT_ADDRESS_TTL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for the last page and its style sheet to reach the browser.
+const SIGN_OUT_DELAY: Duration = Duration::from_secs(1);
 
 /// The pages of a cluster for one browser, on a port of the loopback.
 pub struct LocalDashboard {
@@ -50,6 +53,7 @@ pub struct LocalDashboard {
     is_used: AtomicBool,
     /// The cookie's secret.
     session: Secret,
+    signed_out: Notify,
     /// The page that the link leads to.
     first: String,
     client: Client,
@@ -75,6 +79,7 @@ impl LocalDashboard {
             code: draw()?,
             is_used: AtomicBool::new(false),
             session: draw()?,
+            signed_out: Notify::new(),
             first: job.map_or("/".to_owned(), query::of_job),
             client,
             transport: Mutex::default(),
@@ -87,18 +92,26 @@ impl LocalDashboard {
         format!("http://{}{}", self.at, address(LOGIN_PATH, [("code", self.code.expose())]))
     }
 
-    /// Ends only with an error.
+    /// Ends when the user signs out. Open streams end with the process.
     pub fn serve(self, listener: TcpListener) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async move {
             let dashboard = Arc::new(self);
             let app = App::new(dashboard.clone());
             let incoming = server::incoming(listener, Port::Api, None, AllowedAccounts::OWN);
+            let watched = dashboard.clone();
+            let signed_out = async move {
+                watched.signed_out.notified().await;
+                tokio::time::sleep(SIGN_OUT_DELAY).await;
+            };
             let pages = service_fn(move |request| {
                 let (dashboard, app) = (dashboard.clone(), app.clone());
                 async move { Ok::<_, Infallible>(dashboard.respond(app, request).await) }
             });
             let server = server::builder(KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL).accept_http1(true);
-            server.serve_with_incoming(pages, incoming).await.map_err(io::Error::other)
+            tokio::select! {
+                ended = server.serve_with_incoming(pages, incoming) => ended.map_err(io::Error::other),
+                () = signed_out => Ok(()),
+            }
         })
     }
 
@@ -115,6 +128,11 @@ impl LocalDashboard {
         }
         if parts.uri.path() == LOGIN_PATH {
             return layout::see_other(&self.first).map(Body::new);
+        }
+        if Route::of(&parts.method, parts.uri.path()) == Some(Route::SignOut) {
+            self.signed_out.notify_one();
+            let main = html! { h1 { "Signed out" } p.lead { "Run " code { "ares open" } " to sign in again." } };
+            return Page::of(&View::still("Signed out", Tab::None, main)).answer(&HeaderMap::new()).map(Body::new);
         }
         // Drop the browser's credentials: only the user's login applies.
         for shown in [COOKIE.as_str(), AUTHORIZATION.as_str(), proto::client::USER] {
@@ -219,6 +237,10 @@ impl Host for LocalDashboard {
 
     fn agent(&self, node: &str) -> Option<Transport> {
         self.client.transport_to_agent(locked(&self.agents).addresses.get(node)?).ok()
+    }
+
+    fn has_own_session(&self) -> bool {
+        true
     }
 
     fn name_of(&self, _: Option<&PeerInfo>, _: &HeaderMap) -> Option<String> {

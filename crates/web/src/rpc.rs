@@ -16,6 +16,7 @@ use proto::v1::cluster_client::ClusterClient;
 use proto::v1::jobs_client::JobsClient;
 use proto::v1::keyspace_client::KeyspaceClient;
 use proto::v1::metrics_client::MetricsClient;
+use proto::v1::people_client::PeopleClient;
 use proto::v1::reports_client::ReportsClient;
 use proto::v1::reservations_client::ReservationsClient;
 use proto::v1::services_client::ServicesClient;
@@ -71,6 +72,16 @@ impl RpcClient {
                 Some((name, value))
             });
         Self { services, met, headers: credentials.collect(), forwards_reads: false }
+    }
+
+    /// The same transport with this `Authorization` header in place of the request's.
+    pub(crate) fn with_authorization(mut self, value: HeaderValue) -> Self {
+        self.headers.insert(AUTHORIZATION, value);
+        self
+    }
+
+    pub(crate) fn people(self) -> PeopleClient<Self> {
+        PeopleClient::new(self).max_decoding_message_size(MAX_MESSAGE)
     }
 
     pub(crate) fn audit(self) -> AuditClient<Self> {

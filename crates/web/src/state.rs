@@ -37,6 +37,11 @@ pub trait Host: Send + Sync + 'static {
     /// The authenticated user; `None` in an open cluster or without valid credentials.
     fn name_of(&self, met: Option<&PeerInfo>, headers: &HeaderMap) -> Option<String>;
 
+    /// Whether the host itself signs the browser in and out, as `ares open` does.
+    fn has_own_session(&self) -> bool {
+        false
+    }
+
     /// Counts a request against its caller's limits; `None` if there are none.
     fn admit(&self, _peer: Option<&PeerInfo>, _headers: &HeaderMap) -> Result<Option<Call>, Status> {
         Ok(None)

@@ -32,7 +32,7 @@ mod tests {
         ("Mark", "the audit compares the replicas directly"),
         ("Compact Retain", "they need more events, or days, than a run has"),
         (
-            "Invite Accept CreateToken RevokeToken CreateServiceToken RevokeServiceToken",
+            "Invite Accept CreateToken RevokeToken CreateServiceToken RevokeServiceToken SignIn SignOut",
             "there is no TLS or authentication",
         ),
         ("Note Traced Txn RecordFencingFailure", "no job or node depends on them"),

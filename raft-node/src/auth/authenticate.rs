@@ -11,7 +11,7 @@ use statemachine::record::Role;
 use statemachine::{JobId, MachineKey, State, Token};
 use tonic::Status;
 use tonic::codegen::http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
-use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Account, Holder, Pass, PeerInfo, Via};
+use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Account, BrowserSession, Holder, Pass, PeerInfo, Via};
 
 /// The authenticated user. Services read it from the request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +50,8 @@ pub enum AuthMethod {
     Account,
     /// An access token: its name, and the hash of its secret.
     Token(String, [u8; 32]),
+    /// A dashboard session: the name and hash of its access token, and the hash of its own secret.
+    Browser(String, [u8; 32], [u8; 32]),
     /// The pass of a job, for the attempt with this fencing token.
     Job(JobId, Token),
     /// The pass of a partner's job. It covers only that job, since the partner's users share one account.
@@ -65,6 +67,7 @@ impl std::fmt::Display for Person {
         match &self.by {
             AuthMethod::Account => write!(f, "{} (by the account on a replica's machine)", self.name),
             AuthMethod::Token(token, _) => write!(f, "{} (by the token {token:?})", self.name),
+            AuthMethod::Browser(token, ..) => write!(f, "{} (signed in with the token {token:?})", self.name),
             AuthMethod::Job(job, _) => write!(f, "{} (by the pass of job {job})", self.name),
             AuthMethod::Guest(job, _) => write!(f, "the guest job {job}"),
             AuthMethod::Login(machine, _) => write!(f, "{} (by the account on {machine})", self.name),
@@ -150,22 +153,7 @@ impl PresentedCredentials {
             return person.map_err(login);
         }
         if let Some(text) = &self.token {
-            let token: AccessToken = text.expose().parse().map_err(login)?;
-            let found = state.token_of(&trust::hash(token.secret().as_bytes()));
-            let (name, known) = found.ok_or_else(|| {
-                login("the token was revoked, was lost in a restore, or is another cluster's".to_owned())
-            })?;
-            if known.ends_ms <= now_ms {
-                let (ago, user) = (span(now_ms - known.ends_ms), &known.user);
-                return Err(login(format!("the token {name:?} expired {ago} ago; it belonged to {user}")));
-            }
-            let role = known.role.min(state.role_of(&known.user));
-            return Ok(Person {
-                name: known.user.clone(),
-                role,
-                by: AuthMethod::Token(name.to_owned(), known.secret),
-                in_job: false,
-            });
+            return authenticate_token(text.expose(), state, now_ms).map_err(login);
         }
         let Some(Account { name, is_system }) = self.account.as_ref().filter(|_| self.machine.is_none()) else {
             return Err(login(
@@ -223,6 +211,27 @@ fn parse_forwarded_identity(header: &HeaderValue) -> PresentedCredentials {
     }
     let of = |kind: &str, is_system| Some(Account { name: header.strip_prefix(kind)?.into(), is_system });
     PresentedCredentials { account: of(ACCOUNT, false).or_else(|| of(SYSTEM, true)), ..origin }
+}
+
+/// Identifies the user of an access token, or of a dashboard session that began with one.
+fn authenticate_token(text: &str, state: &State, now_ms: u64) -> Result<Person, String> {
+    let session = BrowserSession::parse(text);
+    let hash = match &session {
+        Some(session) => session.token_hash,
+        None => trust::hash(text.parse::<AccessToken>()?.secret().as_bytes()),
+    };
+    let found = state.token_of(&hash);
+    let (name, known) = found.ok_or("the token was revoked, was lost in a restore, or is another cluster's")?;
+    let by = match session.map(|session| session.secret_hash()) {
+        Some(session) if !known.sessions.contains(&session) => return Err("the session has ended".to_owned()),
+        Some(session) => AuthMethod::Browser(name.to_owned(), hash, session),
+        None => AuthMethod::Token(name.to_owned(), hash),
+    };
+    if known.ends_ms <= now_ms {
+        let ago = span(now_ms - known.ends_ms);
+        return Err(format!("the token {name:?} expired {ago} ago; it belonged to {}", known.user));
+    }
+    Ok(Person { name: known.user.clone(), role: known.role.min(state.role_of(&known.user)), by, in_job: false })
 }
 
 /// Identifies the user that a pass represents.

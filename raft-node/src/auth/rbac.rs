@@ -92,6 +92,8 @@ impl Person {
             "which you are outside of your jobs"
         } else if matches!(self.by, AuthMethod::Login(..)) {
             "which you are with a token from ares login"
+        } else if matches!(self.by, AuthMethod::Browser(..)) {
+            "which you are if you sign in with another token"
         } else {
             "which you are without this token"
         }

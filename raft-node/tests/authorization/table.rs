@@ -34,14 +34,14 @@ pub fn of_rpc(rpc: Rpc) -> Access {
     match rpc {
         ClusterStatus | InvitationsAccept | InvitationsAcceptLogin | PartnersMeet | PartnersTell | PartnersDepart
         | PartnersSettle | PartnersReadGuestLog | PartnersFetchGuestFiles | PartnersEstimate | PartnersGlance
-        | PartnersDownloadLentUpload
+        | PartnersDownloadLentUpload | PeopleSignOut
         | EtcdClusterMemberList | EtcdMaintenanceAlarm | EtcdMaintenanceStatus | EtcdAuthAuthenticate => Access::Public,
 
         JobsGetJob | JobsListJobs | JobsListTasks | JobsWhyJob | KeyspaceGet | KeyspaceWatch | LocksValidate
         | MetricsScrape | OverviewsGetOverview | ClusterListNodes | ClusterListUnheard | TenantsListTenants
         | TenantsListPriorities | TenantsGetPolicy | TenantsListLicenses | TenantsListPartitions
         | ReservationsListReservations | ReportsGetUsage | ReportsGetIdle | ReportsGetService | ReportsGetEfficiency
-        | JobsSummarizeQueue | PeopleListPeople
+        | JobsSummarizeQueue | PeopleListPeople | PeopleSignIn
         | PeopleListTokens | ClustersListClusters | ClustersFindGuest | ClustersAskElsewhere | ClustersListJobsElsewhere
         | EtcdKVRange | EtcdWatchWatch | EtcdLeaseLeaseTimeToLive => Access::AtLeast(Viewer),
 

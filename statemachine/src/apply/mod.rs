@@ -266,6 +266,8 @@ impl State {
             Command::SetPerson { name, role } => roles_and_tokens::set(self, ctx, &name, role),
             Command::CreateToken(create) => roles_and_tokens::create_token(self, ctx, &create),
             Command::RevokeToken { name } => roles_and_tokens::revoke_token(self, ctx, &name),
+            Command::SignIn { token, session } => auth::browser_sessions::sign_in(self, &token, session),
+            Command::SignOut { token, session } => auth::browser_sessions::sign_out(self, &token, session),
             Command::ShutOut(what) => revoke_machine::apply(self, ctx, &what),
             Command::Txn(txn) => txn::apply(self, ctx, &txn),
             Command::GpuAdmin { node, gpu, out, cause } => {

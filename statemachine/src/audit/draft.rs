@@ -169,6 +169,8 @@ impl Draft {
             | Command::PlaceCopies { .. }
             | Command::CaptureFiles(_)
             | Command::ReleaseCopies { .. }
+            | Command::SignIn { .. }
+            | Command::SignOut { .. }
             | Command::ExtendLeases { .. }
             | Command::Stall { .. }
             | Command::ScaleService { .. }

@@ -329,6 +329,15 @@ pub enum Command {
         node: NodeId,
         sets: Vec<JobId>,
     },
+    /// Begins a browser's session with an access token. Both are named by the SHA-256 of their secrets.
+    SignIn {
+        token: [u8; 32],
+        session: [u8; 32],
+    },
+    SignOut {
+        token: [u8; 32],
+        session: [u8; 32],
+    },
 }
 
 /// Cancels, holds or requeues a job, and records who did so and why.
@@ -385,6 +394,7 @@ impl Command {
         match self {
             Command::PinImage { .. } | Command::RecordFencingFailure { .. } => 7,
             Command::CaptureFiles(_) | Command::ReleaseCopies { .. } => 7,
+            Command::SignIn { .. } | Command::SignOut { .. } => 7,
             Command::ControlJob(_) | Command::SetReservation(_) | Command::RemoveFiles(_) => 6,
             Command::HoldRestore | Command::ConfirmRestore => 5,
             Command::SubmitJob(submit) if submit.spec.is_client() => 4,

@@ -285,6 +285,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 256, of: "SetPolicy", name: "agents_keep_ms", level: 7 },
     Field { number: 257, of: "UserKey", name: "owner", level: 7 },
     Field { number: 258, of: "Txn", name: "access", level: 7 },
+    Field { number: 259, of: "AccessToken", name: "sessions", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

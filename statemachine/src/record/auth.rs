@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::extension::Extension;
+
 /// A user's permissions. Each role includes those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
@@ -47,6 +49,9 @@ pub struct AccessToken {
     pub role: Role,
     /// Cluster time at which the token expires.
     pub ends_ms: u64,
+    /// SHA-256 of the secret of each browser that is signed in with it, oldest first.
+    #[serde(with = "Extension::<259>")]
+    pub sessions: Vec<[u8; 32]>,
 }
 
 /// A secret with which a machine joins. Invitations are few and short-lived, so they are stored in the meta record.

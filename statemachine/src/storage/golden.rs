@@ -358,8 +358,9 @@ fn record_encodings_match_the_golden_file() {
     for role in Role::ALL {
         golden.record(&format!("person.{}", role.name()), &Person { role });
     }
-    let token = AccessToken { user: "ann".into(), secret: [3; 32], role: Role::Viewer, ends_ms: 300 };
+    let token = AccessToken { user: "ann".into(), secret: [3; 32], role: Role::Viewer, ends_ms: 300, sessions: vec![] };
     golden.record("access_token", &token);
+    golden.record("access_token.sessions", &AccessToken { sessions: vec![[4; 32]], ..token });
     golden.record("audit_page", &AuditPage { clock_ms: 70_000, records: 1, lines: "{\"number\":300}\n".into() });
     golden.record("gpu_token", &versioned(Token(7)));
     let task = Some(versioned(task(Phase::Ended { outcome: TaskOutcome::Failed })));

@@ -287,6 +287,8 @@ pub fn some_person(name: u8, role: u8, what: u8) -> Command {
             let lasts_ms = u64::from(name) * 86_400_000;
             Command::CreateToken(CreateToken { name: token, user, secret: [name; 32], role, lasts_ms })
         }
+        _ if name % 4 == 1 => Command::SignIn { token: [name; 32], session: [role as u8; 32] },
+        _ if name % 8 == 2 => Command::SignOut { token: [name - 1; 32], session: [role as u8; 32] },
         _ => Command::RevokeToken { name: token },
     }
 }

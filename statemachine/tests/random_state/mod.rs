@@ -107,7 +107,10 @@ fn change(state: &mut State, random: &mut Random) {
             let role = Role::ALL[random.below(5) as usize];
             state.people.insert(random.text(3), Person { role });
             let user = random.text(9);
-            state.access.insert(random.text(3), AccessToken { user, secret: [7; 32], role, ends_ms: random.next() });
+            state.access.insert(
+                random.text(3),
+                AccessToken { user, secret: [7; 32], role, ends_ms: random.next(), sessions: vec![] },
+            );
             let machine = RemovedMachine { name: random.text(9), is_replica: false };
             state.removed_machines.insert(MachineKey([random.below(9) as u8; 32]), machine);
             let lines = "x".repeat(state.meta.rev.0 as usize % 900);

@@ -334,6 +334,24 @@ fn only_an_admin_manages_api_tokens_beyond_a_users_own_name_and_role() {
 }
 
 #[test]
+fn a_token_keeps_its_newest_browser_sessions_until_a_restore() {
+    let mut world = secure();
+    let sign_in = |number: u8| Command::SignIn { token: [1; 32], session: [number; 32] };
+    let sessions = |world: &World| -> Vec<u8> {
+        world.state.token_of(&[1; 32]).unwrap().1.sessions.iter().map(|session| session[0]).collect()
+    };
+    assert_eq!(World::code(&world.run(sign_in(0))), Some(Code::NotFound));
+    world.run_as("ada", None, token("a", "ada", Role::Viewer));
+    for number in (1..=40).chain([40]) {
+        world.run(sign_in(number));
+    }
+    world.run(Command::SignOut { token: [1; 32], session: [9; 32] });
+    assert_eq!(sessions(&world), (10..=40).collect::<Vec<_>>());
+    world.run(Command::Restore { generation: 1, within_ms: 0 });
+    assert!(sessions(&world).is_empty());
+}
+
+#[test]
 fn an_expired_token_is_pruned_only_after_a_retention_period() {
     let mut world = secure();
     world.run_as("ada", None, token("a", "ada", Role::User));

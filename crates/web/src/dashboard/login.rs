@@ -1,5 +1,5 @@
-//! Browser login: a cookie replaces the header that API clients send. In a secure cluster it holds a token and requires
-//! TLS. In an open cluster it holds an unverified user name.
+//! Browser login: a cookie replaces the header that API clients send. In a secure cluster it holds a session, which the
+//! cluster stores with the token that began it, and requires TLS. In an open cluster it holds an unverified user name.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use maud::{Markup, html};
-use proto::reason;
+use proto::{reason, v1};
+use trust::{AccessToken, BrowserSession};
 
 use super::format::sentence;
 use super::layout::{self, Page, Tab, View};
@@ -17,11 +18,12 @@ use super::query::{Query, encoded};
 use super::request::PageRequest;
 use crate::guard::is_encrypted;
 use crate::problem::Problem;
+use crate::rpc::call;
 use crate::state::Host;
 use crate::validation::percent_decode;
 
 /// Browsers take a cookie with this prefix only over TLS, and only from the host itself.
-const TOKEN_COOKIE: &str = "__Host-ares";
+const SESSION_COOKIE: &str = "__Host-ares";
 const USER_COOKIE: &str = "ares-user";
 pub(crate) const COOKIE_ATTRIBUTES: &str = "HttpOnly; SameSite=Strict; Path=/";
 const MAX_FORM_BYTES: usize = 2_048;
@@ -30,6 +32,10 @@ const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let lines = headers.get_all(COOKIE).into_iter().filter_map(|line| std::str::from_utf8(line.as_bytes()).ok());
     lines.flat_map(|line| line.split(';')).find_map(|cookie| cookie.trim().strip_prefix(name)?.strip_prefix('='))
+}
+
+fn session(parts: &Parts) -> Option<BrowserSession> {
+    BrowserSession::parse(cookie(&parts.headers, SESSION_COOKIE)?)
 }
 
 /// Whether the cookie applies. A change must carry an `Origin`, which the guard has checked.
@@ -41,8 +47,8 @@ pub(crate) fn is_meant(parts: &Parts) -> bool {
 pub(crate) fn apply_cookie(host: &dyn Host, parts: &mut Parts) {
     let (header, value) = match host.is_secure() {
         true => {
-            let token = cookie(&parts.headers, TOKEN_COOKIE).filter(|_| is_encrypted(parts));
-            (AUTHORIZATION.as_str(), token.map(|token| format!("Bearer {}", percent_decode(token))))
+            let session = session(parts).filter(|_| is_encrypted(parts));
+            (AUTHORIZATION.as_str(), session.map(|session| format!("Bearer {}", session.expose())))
         }
         false => (proto::client::USER, cookie(&parts.headers, USER_COOKIE).map(percent_decode)),
     };
@@ -92,7 +98,7 @@ fn view(visit: &PageRequest<'_>, next: &str, why: Option<&str>) -> View {
             } @else {
                 p { "Run " code { "ares open" } " on your computer to open the dashboard with your credentials." }
                 @if is_encrypted(&visit.parts) {
-                    p { "Or paste a token from " code { "ares token create" } ". You stay signed in until you close the browser." }
+                    p { "Or paste a token from " code { "ares token create" } ". You stay signed in until you sign out or close the browser." }
                     (form("Token", html! { input type="password" name="token" required autocomplete="off"; }))
                 } @else {
                     p { "Tokens cannot be sent over an unencrypted connection. Use " code { "https://" } " in the address." }
@@ -113,31 +119,54 @@ pub(super) async fn sign_in(visit: &PageRequest<'_>, body: Body) -> Result<Respo
     let value = match visit.host.is_secure() {
         true if !is_encrypted(&visit.parts) => return Err(refused("tokens are accepted only over TLS")),
         true => {
-            let token = form.get("token").trim();
-            let bearer = HeaderValue::from_str(&format!("Bearer {token}")).ok();
-            let shown: HeaderMap = bearer.map(|bearer| (AUTHORIZATION, bearer)).into_iter().collect();
-            let unknown = || refused("the token is invalid, expired or revoked");
-            visit.host.name_of(None, &shown).map(|_| token).ok_or_else(unknown)?
+            let token = form.get("token").parse().map_err(|_| refused("the token is invalid"))?;
+            begin_session(visit, &token).await?.expose()
         }
         false => Some(form.get("user").trim())
             .filter(|name| !name.is_empty() && !name.contains(char::is_control))
-            .ok_or_else(|| refused("a user name cannot be empty or contain control characters"))?,
+            .ok_or_else(|| refused("a user name cannot be empty or contain control characters"))?
+            .to_owned(),
     };
-    Ok(with_cookie(visit, own_address(form.get("next")), &encoded(value)))
+    Ok(with_cookie(visit, own_address(form.get("next")), &encoded(&value)))
 }
 
-pub(super) fn sign_out(visit: &PageRequest<'_>) -> Response<Body> {
-    with_cookie(visit, "/", "; Max-Age=0")
+async fn begin_session(visit: &PageRequest<'_>, token: &AccessToken) -> Result<BrowserSession, Problem> {
+    let session = BrowserSession::generate(token).map_err(|error| tonic::Status::internal(error.to_string()))?;
+    let bearer = HeaderValue::from_str(&format!("Bearer {}", token.expose()));
+    let mut bearer = bearer.map_err(|_| Problem::bad_request("the token is invalid".to_owned()))?;
+    bearer.set_sensitive(true);
+    let rpc = visit.rpc.clone().with_authorization(bearer);
+    let request = v1::SignInRequest { secret_hash: session.secret_hash().to_vec().into() };
+    rpc.read(call!(people, sign_in, request)).await?;
+    // The new cookie replaces the old one, whose session could never be ended otherwise.
+    end_session(visit).await?;
+    // A follower must have applied the session before the browser asks for the next page.
+    let linearizable_read = v1::ListTokensRequest::default();
+    rpc.read(call!(people, list_tokens, linearizable_read)).await?;
+    Ok(session)
 }
 
-/// Whether the request has a cookie that signing out takes away.
+async fn end_session(visit: &PageRequest<'_>) -> Result<(), Problem> {
+    let Some(session) = session(&visit.parts) else { return Ok(()) };
+    let request = v1::SignOutRequest { session: session.expose() };
+    visit.rpc.read(call!(people, sign_out, request)).await.map(drop)
+}
+
+/// After a failure the browser keeps its cookie, so that the user can try again.
+pub(super) async fn sign_out(visit: &PageRequest<'_>) -> Result<Response<Body>, Problem> {
+    end_session(visit).await?;
+    Ok(with_cookie(visit, "/", "; Max-Age=0"))
+}
+
+/// Whether the request has a session that signing out ends.
 pub(super) fn is_signed_in(visit: &PageRequest<'_>) -> bool {
-    cookie(&visit.parts.headers, if visit.host.is_secure() { TOKEN_COOKIE } else { USER_COOKIE }).is_some()
+    let name = if visit.host.is_secure() { SESSION_COOKIE } else { USER_COOKIE };
+    visit.host.has_own_session() || cookie(&visit.parts.headers, name).is_some()
 }
 
 fn with_cookie(visit: &PageRequest<'_>, next: &str, value: &str) -> Response<Body> {
     let line = match visit.host.is_secure() {
-        true => format!("{TOKEN_COOKIE}={value}; Secure; {COOKIE_ATTRIBUTES}"),
+        true => format!("{SESSION_COOKIE}={value}; Secure; {COOKIE_ATTRIBUTES}"),
         false => format!("{USER_COOKIE}={value}; {COOKIE_ATTRIBUTES}"),
     };
     let mut answer = layout::see_other(next);
@@ -169,6 +198,6 @@ mod tests {
         for line in ["ares-users=no; x-ares-user=no", "a=ü; ares-user=ann"] {
             headers.append(COOKIE, HeaderValue::from_bytes(line.as_bytes()).expect("a value"));
         }
-        assert_eq!((cookie(&headers, USER_COOKIE), cookie(&headers, TOKEN_COOKIE)), (Some("ann"), None));
+        assert_eq!((cookie(&headers, USER_COOKIE), cookie(&headers, SESSION_COOKIE)), (Some("ann"), None));
     }
 }

@@ -139,7 +139,7 @@ async fn answer(
         Route::Asset(asset) => return Ok(asset.answer()),
         Route::Entry => return Ok(login::page(visit)),
         Route::SignIn => return login::sign_in(visit, body).await,
-        Route::SignOut => return Ok(login::sign_out(visit)),
+        Route::SignOut => return login::sign_out(visit).await,
         Route::JobAction(id, how) => return job::act(visit, id, how).await,
         Route::RemoveFiles(id) => return job::remove_files(visit, id).await,
         Route::Resubmit(id) => return job::resubmit(visit, id).await,

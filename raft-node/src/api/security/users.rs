@@ -10,6 +10,7 @@ use statemachine::command::Command;
 use statemachine::record::{AccessToken, Role};
 use statemachine::{Cmd, JobId, RequestId, SessionId, State, TenantId, UserId};
 use tonic::{Request, Response, Status};
+use trust::BrowserSession;
 
 use crate::api::admin::change_log::Author;
 use crate::api::requests::request_id;
@@ -31,6 +32,9 @@ fn person<T>(request: &Request<T>) -> Result<Person, Status> {
 fn check_tokens_maker(person: &Person) -> Result<(), Status> {
     if person.in_job {
         return Err(error::refusal(reason::ROLE_NEEDED, format!("you are {person}: a job cannot manage tokens")));
+    }
+    if matches!(person.by, AuthMethod::Browser(..)) {
+        return Err(error::refusal(reason::ROLE_NEEDED, format!("you are {person}: a session cannot manage tokens")));
     }
     if !matches!(person.by, AuthMethod::Account | AuthMethod::Key) && person.role < Role::Admin {
         let what = format!(
@@ -241,5 +245,32 @@ impl v1::people_server::People for Api {
             author.log(&format!("token {name}: revoked"));
         }
         Ok(Response::new(v1::RevokeTokenReply {}))
+    }
+
+    async fn sign_in(&self, request: Request<v1::SignInRequest>) -> Result<Response<v1::SignInReply>, Status> {
+        let person = person(&request)?;
+        let AuthMethod::Token(_, token) = person.by else {
+            return Err(error::refusal(reason::INVALID_ARGUMENT, "only an access token can sign in"));
+        };
+        let session = request.get_ref().secret_hash.as_ref().try_into();
+        let session =
+            session.map_err(|_| error::refusal(reason::INVALID_ARGUMENT, "secret_hash must have 32 bytes"))?;
+        self.commit(None, person.name, Command::SignIn { token, session }).await?;
+        Ok(Response::new(v1::SignInReply {}))
+    }
+
+    async fn sign_out(&self, request: Request<v1::SignOutRequest>) -> Result<Response<v1::SignOutReply>, Status> {
+        let Some(presented) = BrowserSession::parse(&request.get_ref().session) else {
+            return Ok(Response::new(v1::SignOutReply {}));
+        };
+        let session = presented.secret_hash();
+        // Anyone may call this, so only a session that exists gets a log entry.
+        let state = self.read(v1::ReadMode::Linearizable.into()).await?;
+        if let Some((_, token)) = state.token_of(&presented.token_hash)
+            && token.sessions.contains(&session)
+        {
+            self.commit(None, token.user.clone(), Command::SignOut { token: token.secret, session }).await?;
+        }
+        Ok(Response::new(v1::SignOutReply {}))
     }
 }

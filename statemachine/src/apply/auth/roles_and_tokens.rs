@@ -74,7 +74,7 @@ pub(crate) fn create_token(state: &mut State, ctx: &Ctx<'_>, create: &CreateToke
     let over: Vec<String> = state.access.iter().filter(is_over).map(|(name, _)| name.clone()).collect();
     over.iter().for_each(|name| state.forget_token(name));
     let ends_ms = now_ms.saturating_add(*lasts_ms);
-    let token = AccessToken { user: user.clone(), secret: *secret, role: *role, ends_ms };
+    let token = AccessToken { user: user.clone(), secret: *secret, role: *role, ends_ms, sessions: Vec::new() };
     state.access.insert(name.clone(), token);
     state.index.access.insert(*secret, name.clone());
     DONE

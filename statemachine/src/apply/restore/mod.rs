@@ -13,7 +13,7 @@
 //! | started other attempts of known jobs | each live job has the `restore` hold |
 //! | added nodes, or extended leases | no job starts until an admin confirms the restore (`confirmation`) |
 //! | revoked roles or tokens | replicas refuse users until then |
-//! | used invitations | they are dropped |
+//! | used invitations, or signed browsers out | invitations and browser sessions are dropped |
 //! | registered agents again | epochs jump: every agent must register anew and list what runs |
 //! | started work on nodes | a node accepts no work until its agent has registered |
 //! | saved or moved managed checkpoints | no copy is deleted until a newer checkpoint is durable |
@@ -40,6 +40,7 @@ pub(super) mod confirmation;
 mod extensions;
 pub(super) mod reconcile;
 
+use super::auth::browser_sessions;
 use super::federation::{host, lend};
 use super::kv::session;
 use crate::command::context::{Ctx, DONE};
@@ -97,6 +98,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
     }
     if state.meta.level >= 7 {
         drop_invitations(state);
+        browser_sessions::sign_out_all(state);
     }
     end_sessions(state, ctx)?;
     end_watches(state, ctx);

@@ -86,6 +86,8 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::RemoveFiles(_) => "remove_files",
         Command::CaptureFiles(_) => "capture_files",
         Command::ReleaseCopies { .. } => "release_copies",
+        Command::SignIn { .. } => "sign_in",
+        Command::SignOut { .. } => "sign_out",
         Command::PinImage { .. } => "pin_image",
         Command::RecordFencingFailure { .. } => "record_fencing_failure",
     }
@@ -353,6 +355,8 @@ pub(super) fn commands() -> Vec<Command> {
         Command::ReleaseCopies { node: NodeId(3), sets: vec![JobId(300)] },
         Command::PinImage { token: Token(300), pin: super::updates::image_pin() },
         Command::RecordFencingFailure { node: NodeId(300) },
+        Command::SignIn { token: [3; 32], session: [4; 32] },
+        Command::SignOut { token: [3; 32], session: [4; 32] },
     ]
 }
 

@@ -17,9 +17,9 @@ use crate::selectors::JobRef;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Serves the dashboard on this host's loopback address until you press Ctrl-C. The
-link works only once, in one browser. It is opened with $BROWSER, or with
-xdg-open if that is not set.
+Serves the dashboard on this host's loopback address until you sign out or press
+Ctrl-C. The link works only once, in one browser. It is opened with $BROWSER, or
+with xdg-open if that is not set.
 
 EXAMPLES:
   ares open last                                                       # open your latest job
