@@ -1,9 +1,9 @@
 //! Sessions and named locks. The leader keeps keep-alives in memory, behind the same quorum check as heartbeats.
 
 use proto::{error, reason, v1};
-use statemachine::command::Command;
+use statemachine::command::{Command, Rejection};
 use statemachine::record::StoredReply;
-use statemachine::{RequestId, SessionId, Token};
+use statemachine::{RequestId, SessionId, State, Token};
 use tonic::{Request, Response, Status};
 
 use super::{Api, errors, requests};
@@ -26,6 +26,7 @@ impl v1::locks_server::Locks for Api {
             let what = format!("{}; {} to {} ms", request.ttl_ms, TTL_MS.start(), TTL_MS.end());
             return Err(error::invalid_fields(&[("ttl_ms".to_owned(), what)]));
         }
+        self.check_share(person.as_ref(), State::check_share_of_sessions)?;
         let session = self.begin_session(Some(id), owner, request.ttl_ms).await?;
         Ok(Response::new(v1::OpenSessionReply { session_id: session.0 }))
     }
@@ -50,6 +51,10 @@ impl v1::locks_server::Locks for Api {
         let (person, request) = requests::split_caller(request);
         let id = requests::request_id(&request.request_id)?;
         self.check_session(person.as_ref(), SessionId(request.session_id))?;
+        // A waiting client repeats this call.
+        if !self.replica.with_state(|state| state.locks.contains(&request.name)) {
+            self.check_share(person.as_ref(), State::check_share_of_locks)?;
+        }
         let command = Command::Acquire { session: SessionId(request.session_id), name: request.name };
         match self.commit(Some(id), session_actor(request.session_id), command).await?.stored()? {
             StoredReply::Lock(token) => Ok(Response::new(v1::AcquireReply {
@@ -83,6 +88,16 @@ impl v1::locks_server::Locks for Api {
 }
 
 impl Api {
+    /// Applies a limit per user. An open cluster has none, since anyone can use any name.
+    pub(super) fn check_share(
+        &self,
+        person: Option<&Person>,
+        check: impl FnOnce(&State, &str) -> Result<(), Rejection>,
+    ) -> Result<(), Status> {
+        let Some(person) = person else { return Ok(()) };
+        check(&self.replica.state(), &person.name).map_err(|rejection| errors::rejected(&rejection))
+    }
+
     pub(super) async fn begin_session(
         &self,
         id: Option<RequestId>,

@@ -27,6 +27,7 @@ mod key_range;
 mod kv;
 mod revisions;
 pub mod user_keys;
+mod user_shares;
 mod value;
 
 use std::iter::Peekable;

@@ -235,3 +235,27 @@ fn only_its_creator_and_admins_change_a_key() {
     assert_eq!(change("root", put("best", "repaired")), Ok("best=secret".into()));
     assert_eq!(change("ada", KeyOp::Delete(KeyRange::one("/user/best"))), Ok("best=repaired".into()));
 }
+
+#[test]
+fn one_user_gets_at_most_half_of_the_keys_sessions_and_locks() {
+    let mut world = World::with(Settings { sessions: 4, locks: 4, ..Settings::default() });
+    world.run_as("root", None, Command::SetPerson { name: "root".into(), role: Role::Admin });
+    let write = |key: &str, value: &str| Txn { then: vec![put(key, value)], ..Txn::default() };
+    let is_refused = |world: &World, user: &str| {
+        let state = &world.state;
+        let keys = state.check_share_of_keys(user, &write("new", "1"));
+        [keys, state.check_share_of_sessions(user), state.check_share_of_locks(user)].map(|checked| checked.is_err())
+    };
+    let mebibyte = "x".repeat(1 << 20);
+    for nth in 1..=2 {
+        assert_eq!(is_refused(&world, "ada"), [false; 3]);
+        world.run(Command::OpenSession { owner: "ada".into(), ttl_ms: 60_000 });
+        world.run(Command::Acquire { session: SessionId(nth), name: nth.to_string() });
+        for key in 0..32 {
+            transact_as(&mut world, "ada", write(&format!("{nth}/{key}"), &mebibyte)).unwrap();
+        }
+    }
+    assert_eq!(is_refused(&world, "ada"), [true; 3]);
+    assert_eq!(is_refused(&world, "bob"), [false; 3]);
+    assert_eq!(world.state.check_share_of_keys("ada", &write("1/0", "shorter")), Ok(()));
+}

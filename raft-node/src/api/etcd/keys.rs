@@ -92,6 +92,7 @@ impl kv_server::Kv for Api {
 impl Api {
     async fn transact(&self, person: Option<&Person>, txn: Txn) -> Result<TxnReply, Status> {
         let actor = requests::user(person, "")?;
+        self.check_share(person, |state, user| state.check_share_of_keys(user, &txn))?;
         let access = self.replica.with_state(|state| state.key_access(person.map(Person::reader)));
         match self.commit(None, actor, Command::Txn(Txn { access, ..txn })).await.map_err(worded)?.reply {
             Reply::Txn(reply) => Ok(reply),

@@ -6,7 +6,7 @@ use proto::etcdserverpb::{
     LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use proto::{Failure, reason};
-use statemachine::Revision;
+use statemachine::{Revision, State};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -32,6 +32,7 @@ impl Lease for Api {
             return Err(Status::out_of_range("etcdserver: too large lease TTL"));
         }
         let owner = requests::user(person.as_ref(), "")?;
+        self.check_share(person.as_ref(), State::check_share_of_sessions)?;
         let session = self.begin_session(None, owner, ttl_ms).await.map_err(worded)?;
         let (header, ttl) = (self.header(self.newest()), seconds(ttl_ms));
         Ok(Response::new(LeaseGrantResponse { header, id: signed(session.0), ttl }))
