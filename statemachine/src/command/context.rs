@@ -15,13 +15,15 @@ pub(crate) struct Ctx<'a> {
     pub rev: Revision,
     /// The id that the next job would have got when the command began.
     pub next_job: u64,
+    /// The submitted job is an instance of a service that is already deployed.
+    pub starts_instance: bool,
     pub changes: Vec<Change>,
 }
 
 impl<'a> Ctx<'a> {
     pub(crate) fn new(state: &State, salt: u64, actor: &'a str, request: Option<RequestId>) -> Self {
         let rev = Revision(state.meta.rev.0.saturating_add(1));
-        Self { salt, actor, request, rev, next_job: state.meta.next_job, changes: Vec::new() }
+        Self { salt, actor, request, rev, next_job: state.meta.next_job, starts_instance: false, changes: Vec::new() }
     }
 
     pub(crate) fn emit(&mut self, change: Change) {

@@ -13,7 +13,7 @@ impl State {
             if self.meta.level < 7 {
                 return members_at_level_6::check_lists(self, name, *tenant).is_ok();
             }
-            self.subtree(*tenant).into_iter().any(|id| self.is_member(name, id))
+            self.is_member(name, *tenant) || self.subtree(*tenant).into_iter().any(|id| self.members_admit(name, id))
         };
         role.min(self.role_of(name)) >= Role::User && (name == service.owner || is_member())
     }

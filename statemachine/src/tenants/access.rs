@@ -1,6 +1,6 @@
 //! Who may use a tenant, a priority class or a reservation. In a secure cluster, what is not granted is refused.
 
-use vocabulary::members::{self, EVERYONE, Lists};
+use vocabulary::members::{self, EVERYONE, Lists, UNLISTED};
 
 use crate::id::{TenantId, UserId};
 use crate::record::{Priority, Tenant};
@@ -29,9 +29,15 @@ impl State {
 
     /// Whether the user is a member of this very tenant, or owns it or one above it.
     pub(crate) fn is_member(&self, user: &str, id: TenantId) -> bool {
-        let Some(tenant) = self.tenants.get(&id) else { return false };
-        members::admits(&tenant.policy.members, user, self.member_lists())
-            || self.owners_of(id).any(|owner| owner == user)
+        self.members_admit(user, id) || self.owners_of(id).any(|owner| owner == user)
+    }
+
+    pub(crate) fn members_admit(&self, user: &str, id: TenantId) -> bool {
+        self.tenants.get(&id).is_some_and(|tenant| members::admits(&tenant.policy.members, user, self.member_lists()))
+    }
+
+    pub(crate) fn takes_unlisted_users(&self, id: TenantId) -> bool {
+        self.meta.level >= 7 && self.tenants.get(&id).is_some_and(|it| members::has(&it.policy.members, UNLISTED))
     }
 
     /// The tenant of a job that names none; `None` for the default tenant.

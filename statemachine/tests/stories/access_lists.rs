@@ -216,6 +216,23 @@ fn a_removed_services_name_stays_its_users_until_an_operator_frees_it() {
     }
 }
 
+#[test]
+fn a_service_outlives_its_users_joining_a_team_but_not_the_closing_of_its_tenant() {
+    let mut world = site(LEVEL, true);
+    let deploy = || Command::DeployService(deployment(0, 9).into());
+    let instances_after_start = |world: &mut World| {
+        let actions = vec![ScaleAction::Start];
+        world.run(Command::ScaleService { name: "llm".into(), sequence: world.llm().sequence, actions });
+        world.llm().instances.len()
+    };
+    assert_eq!(World::code(&world.run_as("ann", None, deploy())), None);
+    set_members(&mut world, "lab", &["ann"]);
+    assert_eq!(instances_after_start(&mut world), 1);
+    assert_eq!(submitters(&world, &job_in("default")), "bob cy dee");
+    set_members(&mut world, "default", &[]);
+    assert_eq!(instances_after_start(&mut world), 1);
+}
+
 fn random_names(rng: &mut Random, from: &[&str]) -> Vec<String> {
     let percent = [0, 30, 80][rng.below(3) as usize];
     from.iter().filter(|_| rng.below(100) < percent).map(|name| (*name).to_owned()).collect()
@@ -223,6 +240,7 @@ fn random_names(rng: &mut Random, from: &[&str]) -> Vec<String> {
 
 fn random_site_at_level_6(rng: &mut Random) -> World {
     let mut world = site(FLOOR, true);
+    operate(&mut world, Command::DeployService(deployment(0, 1).into()));
     for name in TENANTS {
         let set = SetTenant {
             members: Some(random_names(rng, &["ann", "bob", "cy", "*"])),
@@ -253,6 +271,16 @@ fn read_rights(world: &World) -> Vec<bool> {
     jobs.flat_map(readers).collect()
 }
 
+/// For each tenant and user, whether the user may call a service that allows the tenant.
+fn call_rights(world: &World) -> Vec<bool> {
+    let callers = |tenant: &str| {
+        let mut service = world.llm().clone();
+        service.settings.allowed_tenant = tenant.into();
+        USERS.map(|name| world.state.may_call(&service, Reader { name, role: Role::User }))
+    };
+    TENANTS.into_iter().flat_map(callers).collect()
+}
+
 #[test]
 fn raising_the_level_admits_exactly_those_whom_the_site_admitted() {
     let jobs =
@@ -266,6 +294,7 @@ fn raising_the_level_admits_exactly_those_whom_the_site_admitted() {
         let admitted = |world: &World| Vec::from_iter(jobs.iter().map(|job| submitters(world, job)));
         let admitted_before = admitted(&world);
         let readers_before = read_rights(&world);
+        let callers_before = call_rights(&world);
         let announced = world.state.settings_to_migrate().len() as u64;
         let audited_before = world.state.last_audit_number();
 
@@ -273,6 +302,7 @@ fn raising_the_level_admits_exactly_those_whom_the_site_admitted() {
         world.wait(1);
         assert_eq!(admitted(&world), admitted_before, "seed {seed}");
         assert!(read_rights(&world).iter().zip(readers_before).all(|(now, before)| before || !now), "seed {seed}");
+        assert!(call_rights(&world).iter().zip(callers_before).all(|(now, before)| before || !now), "seed {seed}");
         assert_eq!(world.state.last_audit_number() - audited_before, announced, "seed {seed}");
     }
 }

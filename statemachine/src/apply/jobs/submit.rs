@@ -54,7 +54,10 @@ const MULTIPLIER_RANGE: std::ops::RangeInclusive<u32> = 1_000..=100_000;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>) -> Result<Reply, Rejection> {
     let tenant = tenant::find(state, &submit.tenant)?;
-    tenant::check_member(state, ctx.actor, tenant)?;
+    // Joining a team is no revocation, so it must not end a service that its user deployed while unlisted.
+    if !(ctx.starts_instance && state.takes_unlisted_users(tenant)) {
+        tenant::check_member(state, ctx.actor, tenant)?;
+    }
     state.check_named_partitions(tenant, &submit.spec)?;
     let queue = find_queue(state, &submit.queue)?;
     check_submission_fields(state, &submit)?;
