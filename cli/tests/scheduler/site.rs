@@ -188,6 +188,18 @@ fn settings_that_fit_no_node_get_a_warning() {
     site(&cluster, &["apply"], "tenants.a.guarantee.v100 = 9").ok().says(&["WARNING"]);
 }
 
+#[test]
+fn dropping_a_list_warns_only_where_that_opens_the_object() {
+    let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    let listed = "tenants.lab.members = ['root']\npriorities.low = { value = 1, tenants = ['lab'] }\n\
+                  priorities.high = { value = 9, preempts = true, tenants = ['lab'] }\n";
+    site(&cluster, &["apply"], listed).ok();
+    let unlisted = listed.replace(", tenants = ['lab']", "").replace("members = ['root']", "weight = 2");
+    let warnings = site(&cluster, &["diff"], &unlisted).code(1).err;
+    let opened = Vec::from_iter(warnings.lines().filter(|line| line.contains("is open to all")));
+    assert!(matches!(opened[..], [line] if line.contains("priorities.low")), "{warnings}");
+}
+
 /// Each row is a command, the same setting in a file, and a word of the warning.
 #[test]
 fn a_setting_that_cannot_work_warns_alike_in_its_command_and_in_a_file() {

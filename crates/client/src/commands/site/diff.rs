@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use vocabulary::site::{PRIORITIES, TENANTS};
+use vocabulary::site::{PARTITIONS, PRIORITIES};
 
 use super::export::Object;
 use crate::config::format_value;
@@ -39,16 +39,19 @@ pub(super) fn print(changes: &BTreeMap<String, Change>, format: Format) {
         Format::Name => changes.keys().for_each(output::data_line),
         Format::Table => changes.iter().for_each(|(path, change)| output::data(&change.text(path))),
     }
-    for (path, change) in changes {
-        for (section, key, whom) in [(PRIORITIES, "tenants", "tenants"), (TENANTS, "members", "users")] {
-            if change.section == section && !change.before[key].is_null() && change.after[key].is_null() {
-                eprintln!("WARNING: without {key}, {path} is open to all {whom}.");
-            }
-        }
+    for (path, _) in changes.iter().filter(|(_, change)| change.opens_to_all_tenants()) {
+        eprintln!("WARNING: without tenants, {path} is open to all tenants.");
     }
 }
 
 impl Change {
+    /// Only partitions and classes that do not preempt need no list.
+    fn opens_to_all_tenants(&self) -> bool {
+        let Self { section, before, after } = self;
+        let needs_no_list = *section == PARTITIONS || (*section == PRIORITIES && after["preempts"].is_null());
+        needs_no_list && after.is_object() && !before["tenants"].is_null() && after["tenants"].is_null()
+    }
+
     pub(super) fn text(&self, path: &str) -> String {
         let Self { before, after, .. } = self;
         if !before.is_object() && !after.is_object() {

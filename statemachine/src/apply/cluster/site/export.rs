@@ -20,8 +20,14 @@ impl State {
         let tenants = self.index.tenant_by_name.values().filter_map(|id| self.tenants.get(id));
         let users = self.people.iter().map(|(name, _)| name.as_str()).filter(|name| *name != ROOT);
         let users = users.chain((!self.people.is_empty()).then_some(DEFAULT_ROLE_KEY));
+        let mut policy = complete_policy(self, SetPolicy::default(), planning);
+        if !self.is_closed_by_default() {
+            // Written out, these would lift the limits that a secure cluster gets with the latest level.
+            policy.max_priority = policy.max_priority.filter(Option::is_some);
+            policy.preempt_grace_ms = policy.preempt_grace_ms.and_then(non_default);
+        }
         Site {
-            policy: Some(complete_policy(self, SetPolicy::default(), planning)),
+            policy: Some(policy),
             job_defaults: Some(self.meta.job_defaults.clone()),
             tenants: tenants.map(|record| tenant(self, record)).collect(),
             priorities: self.priorities.iter().map(|(name, class)| priority(self, name, class)).collect(),
