@@ -138,6 +138,13 @@ fn a_job_finds_what_it_names_in_the_nodes_temporary_directories() {
             for name in ["script", "argument", "directory", "variable", "link", "prefix", "output", "saved"] {
                 assert!(own.path().join(name).exists(), "{name} in {top}");
             }
+            if top != "/dev/shm" {
+                let script = format!("echo a >'{path}/kept'; mkdir {top}/new-results; echo a >{top}/new-results/a");
+                let job = site.ares(ALICE, &["submit", "--", "sh", "-c", &script]).ok().out;
+                site.ares(ALICE, &["wait", job.trim()]).ok();
+                let shown = site.ares(ALICE, &["show", job.trim(), "-o", "json"]).json();
+                assert_eq!(shown["output"]["temporary_paths"], serde_json::json!([format!("{top}/new-results")]));
+            }
             site.run(BOB, &[], "cd /tmp; ! ls -A . ../var/tmp ../dev/shm | grep alice-").ok();
 
             let log = tempfile::NamedTempFile::new_in(top).unwrap().into_temp_path();

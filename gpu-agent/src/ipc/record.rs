@@ -444,6 +444,9 @@ pub struct ExitRecord {
     /// Processes that still ran when the rank's command ended by itself, by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left: Vec<String>,
+    /// Paths that the job named and filled in its own temporary directories, which end with the attempt.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub temporary_paths: Vec<String>,
 }
 
 /// The exit records in a [`PACKED`] file, by the name of each rank's directory.
@@ -610,6 +613,10 @@ pub fn reserve(dir: &Path) -> io::Result<()> {
 }
 
 impl ExitRecord {
+    pub fn new(outcome: Outcome, wall_ms: u64) -> Self {
+        Self { outcome, wall_ms, left: Vec::new(), temporary_paths: Vec::new() }
+    }
+
     /// Writes into the reserved room, if there is any, and syncs. The log is synced first, so that no result
     /// survives a power cut without its output.
     pub fn write(&self, dir: &Path) -> io::Result<()> {

@@ -82,7 +82,7 @@ pub(super) fn setup_failure(error: &io::Error) -> Outcome {
 }
 
 pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
-    ExitRecord { outcome, wall_ms: wall_ms(), left: Vec::new() }.write(dir)
+    ExitRecord::new(outcome, wall_ms()).write(dir)
 }
 
 /// Runs the supervisor. `proc` is a procfs mount that shows this process under the PID that the agent sees.

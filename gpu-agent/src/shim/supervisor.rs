@@ -20,7 +20,7 @@ use super::exec::{self, ChildStdio, ExecResult, OutputPipes, Starting};
 use super::freezer::Freezer;
 use super::graceful_stop::{self, Delivery, GracefulStop, SignalScope};
 use super::isolation::enter_container::Container;
-use super::isolation::{cgroup_limits, containment};
+use super::isolation::{cgroup_limits, containment, private_tmp};
 use super::process_tree::ProcessTree;
 use super::reap::{Reaped, has_children, reap};
 use super::state_machine::{ShimAction, ShimCore, ShimEvent};
@@ -538,7 +538,13 @@ impl Shim {
         last_line.iter().for_each(|line| self.note(line));
         let is_own = matches!(&outcome, Outcome::Exited { cause: Cause::Own, used, .. } if !used.out_of_memory);
         let left = if is_own { std::mem::take(&mut self.left) } else { Vec::new() };
-        let ended = |outcome: &Outcome| ExitRecord { outcome: outcome.clone(), wall_ms: wall_ms(), left: left.clone() };
+        let temporary_paths = private_tmp::filled_named_paths(&self.spec);
+        let ended = |outcome: &Outcome| ExitRecord {
+            outcome: outcome.clone(),
+            wall_ms: wall_ms(),
+            left: left.clone(),
+            temporary_paths: temporary_paths.clone(),
+        };
         while let Err(error) = ended(&outcome).write(&self.dir) {
             UnsavedOutcome::put(outcome.clone(), &error, &self.control);
             let removed = error.kind() == io::ErrorKind::NotFound;

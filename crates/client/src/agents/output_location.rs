@@ -28,6 +28,8 @@ pub struct OutputLocation {
     pub until_unix_ms: Option<i64>,
     /// Processes that still ran when the job's command had ended, by name.
     pub left_running: Vec<String>,
+    /// Paths that the job named and filled in its own temporary directories.
+    pub temporary_paths: Vec<String>,
 }
 
 impl OutputLocation {
@@ -38,6 +40,15 @@ impl OutputLocation {
             "directory": self.directory,
             "kept_until": self.until_unix_ms.map(output::time),
             "left_running": self.left_running,
+            "temporary_paths": self.temporary_paths,
+        })
+    }
+
+    /// The hint for a job that may have written its results to its own /tmp.
+    pub fn deleted_paths(&self) -> Option<String> {
+        (!self.temporary_paths.is_empty()).then(|| {
+            let paths = self.temporary_paths.join(", ");
+            format!("{paths}, with the job's own temporary files. Write results to its directory to keep them")
         })
     }
 
@@ -96,6 +107,7 @@ pub async fn locate_output(client: &Client, job: &v1::Job) -> Option<OutputLocat
     Some(OutputLocation {
         node,
         left_running: agent.left_running,
+        temporary_paths: agent.temporary_paths,
         directory: Some(agent.output_dir).filter(|dir| !dir.is_empty()).map(|dir| format!("{dir}/{token}")),
         keep_ms,
         until_unix_ms: keep_ms

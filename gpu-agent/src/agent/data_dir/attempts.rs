@@ -424,10 +424,10 @@ impl Attempts {
         self.ends(token, Some(&kept)).filter(is_clean).count() == kept.live.ranks as usize
     }
 
-    /// Processes that still ran when the commands of this attempt's ranks had ended, by name.
-    pub fn left_running(&self, token: u64) -> Vec<String> {
+    /// The distinct names that a field has in the exit records of this attempt's ranks.
+    pub fn names_at_exit(&self, token: u64, field: fn(ExitRecord) -> Vec<String>) -> Vec<String> {
         let kept = self.read_record(token).ok();
-        let mut names: Vec<String> = self.ends(token, kept.as_ref()).flat_map(|ended| ended.left).collect();
+        let mut names: Vec<String> = self.ends(token, kept.as_ref()).flat_map(field).collect();
         names.sort_unstable();
         names.dedup();
         names
@@ -770,7 +770,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap();
         let lease = DesiredLease { job_id: 17, first_rank: 3, ranks: 1, ..Default::default() };
-        let ended = ExitRecord { outcome: Outcome::NeverStarted, wall_ms: 5, left: vec!["sleep".into()] };
+        let ended = ExitRecord { left: vec!["sleep".into()], ..ExitRecord::new(Outcome::NeverStarted, 5) };
         for (token, file) in (1..).zip(["script/job.sh", "3/log", "work/model", "checkpoint/newest", "unknown"]) {
             attempts.make(token, &AttemptRecord::new(&lease, 0, true, "boot", Containment::Weak), None).unwrap();
             let (rank_dir, path) = (attempts.rank_dir(token, 3), attempts.dir(token).join(file));

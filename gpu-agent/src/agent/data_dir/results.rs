@@ -116,7 +116,7 @@ mod tests {
             attempts.make(token, &AttemptRecord { syncs_results, ..record }, None).unwrap();
             let exit = Exit { code, signal: 0 };
             let outcome = Outcome::Exited { exit, cause: Cause::Own, at: 0, used: Default::default() };
-            let ended = serde_json::to_vec(&ExitRecord { outcome, wall_ms: 0, left: Vec::new() }).unwrap();
+            let ended = serde_json::to_vec(&ExitRecord::new(outcome, 0)).unwrap();
             fs::write(attempts.make_rank(token, 0, None).unwrap().0.join(EXIT), ended).unwrap();
             for name in empty_file.into_iter().chain(["work/model"]) {
                 fs::write(attempts.dir(token).join(name), "").unwrap();

@@ -764,6 +764,7 @@ async fn serve_logs(
         output_dir: attempts.root().display().to_string(),
         keep_output_ms: u64::try_from(options.keep_output.as_millis()).unwrap_or(u64::MAX),
         left_running: Vec::new(),
+        temporary_paths: Vec::new(),
     };
     let default_accounts = trust::AllowedAccounts::by_default(tls.is_some(), options.insecure);
     let accounts = options.allowed_accounts.clone().unwrap_or(default_accounts).with(options.run_as.as_deref());

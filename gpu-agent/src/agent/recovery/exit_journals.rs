@@ -138,7 +138,7 @@ mod tests {
             let outcome = Outcome::Exited { exit: Exit::OK, cause: Cause::Own, at: 0, used };
             assert_eq!(
                 ExitRecord::read(&attempts.rank_dir(token, 0)).unwrap(),
-                Some(ExitRecord { outcome, wall_ms, left: Vec::new() })
+                Some(ExitRecord::new(outcome, wall_ms))
             );
         }
     }

@@ -149,9 +149,14 @@ impl AgentLogs for NodeService {
     async fn identify(&self, request: Request<IdentifyRequest>) -> Result<Response<IdentifyReply>, Status> {
         let caller = request.extensions().get::<PeerInfo>().cloned();
         let IdentifyRequest { token, permit } = request.into_inner();
-        let may_know = token != 0 && self.check_reader(token, permit.as_ref(), caller.as_ref()).is_ok();
-        let left_running = if may_know { block_in_place(|| self.attempts.left_running(token)) } else { Vec::new() };
-        Ok(Response::new(IdentifyReply { left_running, ..self.identity.clone() }))
+        let mut reply = self.identity.clone();
+        if token != 0 && self.check_reader(token, permit.as_ref(), caller.as_ref()).is_ok() {
+            block_in_place(|| {
+                reply.left_running = self.attempts.names_at_exit(token, |ended| ended.left);
+                reply.temporary_paths = self.attempts.names_at_exit(token, |ended| ended.temporary_paths);
+            });
+        }
+        Ok(Response::new(reply))
     }
 
     async fn measure(&self, request: Request<MeasureRequest>) -> Result<Response<MeasureReply>, Status> {

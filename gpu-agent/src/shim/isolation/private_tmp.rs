@@ -61,6 +61,30 @@ pub fn attach(ranks: &[&Spec]) -> io::Result<()> {
     Ok(())
 }
 
+/// The paths that the job names and has filled, although the node has no such entry. Its user may have meant to keep them.
+pub fn filled_named_paths(spec: &Spec) -> Vec<String> {
+    let mut paths = Vec::new();
+    for dir in &spec.private_dirs {
+        // Here the node's entries are only their empty mount points.
+        let Some(storage) = &dir.storage else { continue };
+        let filled = dir.names.iter().filter(|name| is_entry_name(name.as_ref()) && has_content(&storage.join(name)));
+        paths.extend(filled.map(|name| dir.path.join(name).display().to_string()));
+    }
+    paths
+}
+
+fn is_entry_name(name: &OsStr) -> bool {
+    !name.is_empty() && name != "." && name != ".."
+}
+
+fn has_content(path: &Path) -> bool {
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some()),
+        Ok(found) => found.is_file() && found.len() > 0,
+        Err(_) => false,
+    }
+}
+
 /// The directory's entry that the path is or leads through, and whether the path ends there.
 fn entry_of(dir: &PrivateDir, path: &Path) -> Option<(OsString, bool)> {
     let rest = dir.aliases.iter().chain([&dir.path]).find_map(|name| path.strip_prefix(name).ok())?;
@@ -119,7 +143,7 @@ fn replace(dir: &PrivateDir, of_node: &File) -> io::Result<()> {
 /// Shows an entry of the covered directory, if there is one. A link is copied, since root must not follow a user's, and
 /// its target is returned.
 fn show_entry(dir: &PrivateDir, of_node: &File, name: &OsStr) -> io::Result<Option<PathBuf>> {
-    if name.is_empty() || name == "." || name == ".." {
+    if !is_entry_name(name) {
         return Ok(None);
     }
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;

@@ -121,6 +121,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             }
             more.extend(output.iter().map(|output| ("Output", output.to_string())));
             more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|detail| ("Killed", detail)));
+            more.extend(output.iter().filter_map(|output| output.deleted_paths()).map(|detail| ("Deleted", detail)));
             more.extend(draining::drain_notice(&client, &job).await.map(|detail| ("Draining", detail)));
         }
         Ok::<_, Failure>((job, ran, output, uses, steps, more))
