@@ -677,7 +677,7 @@ mod tests {
             ("node undrain n7", "ares node resume?"),
             ("node rename n7 n8", "--name"),
             ("tenant update lab --weight 2", "Did you mean ares tenant set?"),
-            ("tenant create lab --users ann", "submit --tenant"),
+            ("tenant create lab --users ann", "--members"),
             ("launch task.yaml", "Use ares run -- COMMAND to watch a job, or ares submit"),
             ("jobs launch task.yaml", "ares submit -- COMMAND?"),
             ("jobs logs 5", "ares logs -f 5?"),

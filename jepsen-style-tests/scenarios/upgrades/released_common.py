@@ -349,7 +349,8 @@ def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
         is_download = at.endswith("octet-stream type") and new == ["string"]
         is_removed = new is None and REMOVED_FIELDS.search(at)
         is_never_null = at.endswith(NEVER_NULL) and new == [kind for kind in old if kind != "null"]
-        if new != old and not (is_widened or is_download or is_removed or is_never_null):
+        requires_less = at.endswith(" required") and new is not None and set(new) <= set(old)
+        if new != old and not (is_widened or is_download or is_removed or is_never_null or requires_less):
             yield f"OpenAPI: {at} is {'missing' if new is None else new}, expected {old}"
 
 
