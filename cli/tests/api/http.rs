@@ -40,8 +40,11 @@ fn http_responses_match_the_json_output_of_the_cli() {
     assert!(figures.contains("ares_jobs_submitted_total{tenant=\"lab\"} 0\n"), "before its first job: {figures}");
     let nodes = [get(&cluster, "/v1/nodes")["nodes"].clone(), cluster.json(&["nodes"])];
     let [served, printed] = nodes.map(|mut nodes| {
-        // The heartbeat's age changes between the two requests.
-        nodes.as_array_mut().expect("a list").iter_mut().for_each(|node| node["heard_ms_ago"] = Value::Null);
+        // A heartbeat can arrive between the two requests.
+        for node in nodes.as_array_mut().expect("a list") {
+            node["heard_ms_ago"] = Value::Null;
+            node["measured"] = Value::Null;
+        }
         nodes
     });
     assert_eq!(served, printed);

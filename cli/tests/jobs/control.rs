@@ -8,11 +8,15 @@ use rustix::process::{Signal, kill_process};
 fn the_highest_and_lowest_priority_jobs_of_a_long_queue_both_start() {
     let cluster = Cluster::with_nodes();
     cluster.ares(&["bench", "submit", "--no-check", "--clients", "2", "--batch", "500", "--jobs", "5000"]).ok();
-    let first = cluster.submit(&["--priority", "1", "--array", "0-99999%2"], "true");
+    // Behind that load the reply can be slow, which the command reports on stderr.
+    let submit = |options: &[&str]| {
+        cluster.ares(&[&["submit"], options, &["--", "true"]].concat()).ok().out.trim_end().to_owned()
+    };
+    let first = submit(&["--priority", "1", "--array", "0-99999%2"]);
     cluster.until("the first tasks have ended", |cluster| {
         cluster.json(&["show", &format!("{first}_3")])["state"] == "SUCCEEDED"
     });
-    let behind = || cluster.until_state(&cluster.submit(&["--priority=-1"], "true"), "SUCCEEDED");
+    let behind = || cluster.until_state(&submit(&["--priority=-1"]), "SUCCEEDED");
     behind();
     cluster.ares(&["cancel", &first]).ok();
     behind();

@@ -395,6 +395,7 @@ fn tenant_owners_can_modify_the_tenants_jobs() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.ares(&["tenant", "create", "vision", "--owners", "carol, dave", "--members", "alice"]).ok();
     cluster.ares(&["tenant", "show", "vision"]).ok().shows(&["Owners", "carol, dave"]);
+    cluster.ares(&["tenant", "set", "default", "--members", "+alice"]).ok();
     let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| token(&cluster, user));
     let submit = |tenant: &str| {
         let ran = by(&alice, &cluster, &["submit", "--hold", "--tenant", tenant, "--", "true"]).ok();

@@ -51,7 +51,7 @@ fn check_jobs(dir: &Path) {
     let srun = r#"ln -s "$0" srun && exec ./srun "$@""#;
     assert_eq!(calls_after(ALICE, &["run", "-q", "--", "sh", "-c", srun, &binary]), AS_USER);
 
-    let job = output_of(ALICE, &["submit", "--", "sleep", "600"]);
+    let job = output_of(ALICE, &["submit", "--env", &format!("PROGRAM={binary}"), "--", "sleep", "600"]);
     cluster.until_state(job.trim(), "RUNNING");
     assert_eq!(calls_after(ALICE, &["exec", job.trim(), "--"]), AS_USER);
     // Neither another source address nor a socket that is bound to a device hides the job.
