@@ -605,8 +605,12 @@ impl World {
             Code::InvalidSpec => [Feature::MaxTimeLimits, Feature::PolicyChanges, Feature::Sweeps, Feature::Calendar]
                 .into_iter()
                 .any(has),
-            Code::TenantUnknown | Code::PriorityUnknown | Code::PriorityDenied | Code::NeverFits => {
-                has(Feature::PolicyChanges)
+            Code::TenantUnknown | Code::PriorityUnknown | Code::NeverFits => has(Feature::PolicyChanges),
+            Code::PriorityDenied => {
+                // The first role makes the cluster secure, and with that no user may raise a priority.
+                let job = &self.users.jobs[n].command;
+                let is_raised = job.spec.priority > 0 || job.priority_class == URGENT;
+                has(Feature::PolicyChanges) || (is_raised && self.took.contains_key("change_role"))
             }
             Code::Conflict => self.users.jobs[n].command.body.run.is_some_and(|run| run.first != JobId(0)),
             Code::QuotaPending => has(Feature::TenantLimits),
