@@ -25,7 +25,7 @@ pub fn commands(setup: &Setup) -> Vec<(u64, Command)> {
     let rng = &mut Rng::new(setup.seed, 8);
     let mut all: Vec<_> = TEAMS[1..].iter().map(|name| (0, Command::SetTenant(new_tenant(rng, setup, name)))).collect();
     // The lists count once a fault has given the cluster its first role.
-    let members = Some(USERS[1..].iter().map(|user| (*user).to_owned()).collect());
+    let members = Some(USERS.map(str::to_owned).to_vec());
     all.push((
         0,
         Command::SetTenant(Box::new(SetTenant { name: TEAMS[0].to_owned(), members, ..SetTenant::default() })),
