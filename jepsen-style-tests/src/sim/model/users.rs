@@ -13,6 +13,7 @@ use statemachine::{Command, JobId, RequestId, SessionId};
 
 use super::follow_ups::FollowUp;
 use super::net::EPOCH_MS;
+use super::site::USERS;
 use super::submissions::{PREEMPTIBLE, URGENT, WINDOWS, draw_submission, priority_of, window_name};
 use crate::sim::coverage::RUN_REFUSED;
 use crate::sim::event::{Endpoint, Event, Rpc, RpcResponse};
@@ -261,9 +262,12 @@ impl World {
         let count = rng.range(1, 2).min(self.nodes.len() as u64);
         let first = rng.below(self.nodes.len() as u64);
         let name_of = |at: u64| self.nodes[(at % self.nodes.len() as u64) as usize].name.clone();
+        let maintenance = nth.is_multiple_of(2);
         CreateReservation {
             name: window_name(nth),
-            maintenance: nth.is_multiple_of(2),
+            maintenance,
+            // Without a list it would admit nobody once the run has become secure.
+            users: if maintenance { Vec::new() } else { USERS.map(str::to_owned).to_vec() },
             nodes: NodeSelection { names: (first..first + count).map(name_of).collect(), ..NodeSelection::default() },
             start_wall_ms: if rng.chance(300) { 0 } else { EPOCH_MS + (at_ms + rng.range(0, 15_000)) as i64 },
             duration_ms: rng.range(1_000, 15_000),
