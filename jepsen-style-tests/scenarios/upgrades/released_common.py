@@ -38,6 +38,8 @@ WIDER_PATTERNS = [("^[a-z0-9._-]+$", "^[a-zA-Z0-9._@-]+$")]
 REMOVED_FIELDS = re.compile(r"\b(container_env|direct_members)\b|[Rr]eport.*\bpartial\b")
 # Fields of responses that were null only under a leader that is no longer served, as the ends of their locations.
 NEVER_NULL = ("Node.jobs type", "nodes.[].jobs type", "/v1/nodes/{name} 200 application/json.jobs type")
+# Keys that a request may now omit. The contract cannot tell that their component is never a response.
+NOW_OPTIONAL = ("PriorityChange.value always present",)
 DAY_MS = 24 * 3600 * 1000
 # A stored cluster rises to level 6 when it starts. A limit that has the first value then gets the second.
 RAISED_DEFAULTS = {
@@ -349,7 +351,7 @@ def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
         is_download = at.endswith("octet-stream type") and new == ["string"]
         is_removed = new is None and REMOVED_FIELDS.search(at)
         is_never_null = at.endswith(NEVER_NULL) and new == [kind for kind in old if kind != "null"]
-        requires_less = at.endswith(" required") and new is not None and set(new) <= set(old)
+        requires_less = at in NOW_OPTIONAL or (at.endswith(" required") and new is not None and set(new) <= set(old))
         if new != old and not (is_widened or is_download or is_removed or is_never_null or requires_less):
             yield f"OpenAPI: {at} is {'missing' if new is None else new}, expected {old}"
 
