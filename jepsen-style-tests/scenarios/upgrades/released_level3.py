@@ -52,9 +52,9 @@ def check_site(cluster: StoredCluster, fixtures: Path) -> None:
 
     month = ("--month", budget["month"])
     current = cluster.json("report", "usage", "--tenant", "vision", "--by", "month", *month)
-    expect("usage", without(usage, "since", "until"), current)
+    expect("usage report", without(usage, "since", "until"), current)
     current = cluster.json("report", "efficiency", *month)
-    expect_keys("efficiency", efficiency, current)
+    expect_keys("efficiency report", efficiency, current)
     # The other totals include running attempts.
     expect("lost GPU time", efficiency["total"]["lost_gpu_ms"], current["total"]["lost_gpu_ms"])
 
