@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::security::users::MAX_TOKEN_TTL_MS;
 use super::{Api, requests};
-use crate::auth::authenticate::Person;
+use crate::auth::authenticate::{AuthMethod, Person};
 use crate::auth::rbac::explain_rejection;
 use crate::leader::services::DemandReport;
 
@@ -41,7 +41,7 @@ impl v1::services_server::Services for Api {
         let is_unchanged =
             |state: &State| state.service(&name).is_some_and(|it| it.settings.allowed_tenant == allowed_tenant);
         if !allowed_tenant.is_empty() && !self.replica.with_state(is_unchanged) {
-            refuse_job(person, "open a service to a tenant")?;
+            refuse_job_pass(person, "open a service to a tenant")?;
         }
         let settings = ServiceSettings {
             min_instances,
@@ -101,7 +101,7 @@ impl v1::services_server::Services for Api {
         if person.is_none() {
             return Err(error::refusal(reason::CONFLICT, "this cluster is open: its services need no token"));
         }
-        refuse_job(person.as_ref(), "create tokens")?;
+        refuse_job_pass(person.as_ref(), "create tokens")?;
         let invalid = |field: &str, what: &str| invalid_fields(&[(field.to_owned(), what.to_owned())]);
         let secret: [u8; 32] =
             secret_hash.as_ref().try_into().map_err(|_| invalid("secret_hash", "must have 32 bytes"))?;
@@ -138,9 +138,9 @@ impl v1::services_server::Services for Api {
 }
 
 /// Access that a job grants would outlive its attempt, which may run code that its user does not trust.
-fn refuse_job(person: Option<&Person>, action: &str) -> Result<(), Status> {
-    if person.is_some_and(|person| person.in_job) {
-        return Err(error::refusal(reason::ROLE_NEEDED, format!("a job cannot {action}")));
+fn refuse_job_pass(person: Option<&Person>, action: &str) -> Result<(), Status> {
+    if matches!(person, Some(Person { by: AuthMethod::Job(..), .. })) {
+        return Err(error::refusal(reason::ROLE_NEEDED, format!("a job's pass cannot {action}")));
     }
     Ok(())
 }
