@@ -22,6 +22,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
+from datetime import datetime, timedelta
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -207,7 +208,14 @@ def check_jobs(cluster: StoredCluster, fixtures: Path, skipped: Iterable[str] = 
         ignored = ["output", "usage", "reason", "mod_revision"]
         if job["state"] == "RUNNING":
             ignored += ["run_ms", "gpu_ms", "idle_warning", "server"]
-        expect(f"job {job_id}", without(job, *ignored), cluster.json("show", job_id))
+        shown = cluster.json("show", job_id)
+        # Until a job ends, its start is derived from two clocks, which a busy leader does not read at the same moment.
+        if job.get("started") and job["state"] in ("PENDING", "RUNNING"):
+            ignored.append("started")
+            require(shown["started"] is not None, f"job {job_id} has no start")
+            skew = datetime.fromisoformat(shown["started"]) - datetime.fromisoformat(job["started"])
+            require(abs(skew) < timedelta(seconds=1), f"the start of job {job_id} is off by {skew}")
+        expect(f"job {job_id}", without(job, *ignored), shown)
 
 
 def check_output(cluster: StoredCluster, job: str, output: str) -> None:
