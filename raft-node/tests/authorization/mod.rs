@@ -201,7 +201,8 @@ async fn misjudged_routes(site: &Site) -> Vec<String> {
             if path.starts_with("/v1/services/") {
                 site.service().await;
             }
-            let (mut response, mut line) = (http(site, &request, &header, body).await, *b"HTTP/1.1 000");
+            let mut response = http(site, &request, &header, body).await;
+            let mut line = *b"HTTP/1.1 000";
             tokio::time::timeout(TIMEOUT, response.read_exact(&mut line)).await.unwrap().unwrap();
             if (line.ends_with(b"401") || line.ends_with(b"403")) == allows(access, credential) {
                 wrong.push(format!("{request} by {kind:?} of {name:?} as {role:?}: {}", line.escape_ascii()));

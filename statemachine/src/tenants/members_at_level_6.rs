@@ -27,15 +27,17 @@ pub(crate) fn check(state: &State, user: &str, tenant: TenantId) -> Result<(), R
 pub(crate) fn check_lists(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
     let takes = |policy: &Policy| policy.members.is_empty() || policy.members.iter().any(|member| member == user);
     let refuses = state.tenant_chain(tenant).find(|(_, above)| !takes(&above.policy));
-    let Some((id, closed)) = refuses.filter(|_| state.owners_of(tenant).all(|owner| owner != user)) else {
+    let Some((id, closed)) = refuses else { return Ok(()) };
+    if state.owners_of(tenant).any(|owner| owner == user) {
         return Ok(());
-    };
+    }
     let members = abbreviate_names(closed.policy.members.iter().map(String::as_str));
     let owners = match abbreviate_names(state.owners_of(id)) {
         owners if owners.is_empty() => owners,
         owners => format!(" (owners: {owners})"),
     };
-    let (name, admin) = (&closed.name, state.an_admin());
+    let name = &closed.name;
+    let admin = state.an_admin();
     let detail = format!("tenant {name:?} takes jobs of {members}{owners}, not of {user}; {admin} can add {user}");
     Err(Rejection::new(Code::TenantDenied, detail))
 }

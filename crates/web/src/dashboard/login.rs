@@ -47,7 +47,7 @@ pub(crate) fn is_meant(parts: &Parts) -> bool {
 pub(crate) fn apply_cookie(host: &dyn Host, parts: &mut Parts) {
     let (header, value) = match host.is_secure() {
         true => {
-            let session = session(parts).filter(|_| is_encrypted(parts));
+            let session = if is_encrypted(parts) { session(parts) } else { None };
             (AUTHORIZATION.as_str(), session.map(|session| format!("Bearer {}", session.expose())))
         }
         false => (proto::client::USER, cookie(&parts.headers, USER_COOKIE).map(percent_decode)),

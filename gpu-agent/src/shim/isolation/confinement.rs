@@ -50,7 +50,8 @@ pub struct Confinement<'a> {
 impl<'a> Confinement<'a> {
     /// `held`: the rank's resource cgroups.
     pub fn new(spec: &'a Spec, held: &[Group], shim: Pid) -> io::Result<Self> {
-        let (cgroup, limits) = (open_cgroup(spec)?, cgroup_limits::files_to_enter(held));
+        let cgroup = open_cgroup(spec)?;
+        let limits = cgroup_limits::files_to_enter(held);
         Ok(Self { spec, shim, cgroup, limits, cpus: cpu_set(&spec.cpus), groups: groups(spec) })
     }
 

@@ -65,7 +65,7 @@ pub(crate) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReserv
     DONE
 }
 
-/// Jobs that name an earlier reservation of this name would run in the new one, whoever it is for.
+/// Jobs refer to a reservation by name, so reusing one would admit the old reservation's jobs to the new one.
 fn check_earlier_jobs(state: &State, create: &CreateReservation, tenants: &[TenantId]) -> Result<(), Rejection> {
     if !state.is_closed_by_default() {
         return Ok(());
