@@ -444,7 +444,15 @@ fn play(ops: &[Op]) -> (World, Vec<List>) {
     let mut world = World::with(settings());
     for (name, value, preempts) in [("low", -1, false), ("high", 3, true)] {
         let tenants = vec!["*".into()];
-        let set = SetPriority { name: name.into(), create: true, value, tenants, preempts, preemptible: true };
+        let set = SetPriority {
+            name: name.into(),
+            create: true,
+            value,
+            tenants,
+            preempts,
+            preemptible: true,
+            across_tenants: false,
+        };
         world.run(Command::SetPriority(set));
     }
     world.run(idle::set_policy(IdleMode::Preempt));

@@ -146,7 +146,15 @@ impl Simulation {
         }
         for (name, value, preempts) in [("low", 0, false), ("urgent", 100, true)] {
             let (name, tenants) = (name.to_owned(), Vec::new());
-            let set = SetPriority { name, create: true, value, tenants, preempts, preemptible: !preempts };
+            let set = SetPriority {
+                name,
+                create: true,
+                value,
+                tenants,
+                preempts,
+                preemptible: !preempts,
+                across_tenants: false,
+            };
             assert!(matches!(site.command(Command::SetPriority(set)), Outcome::Done(_)));
         }
         asks.sort_by_key(|ask| ask.at_ms);

@@ -36,7 +36,7 @@ const MAX_CONCURRENT_TASKS: u32 = 2;
 /// Lets urgent jobs preempt low-priority ones, at any time and without limit.
 pub async fn allow_preemption(client: &Client) -> Result<(), proto::Error> {
     let tenants = vec!["default".to_owned()];
-    let urgent = v1::Priority { name: URGENT.into(), value: 100, tenants, preempts: true, preemptible: false };
+    let urgent = v1::Priority { name: URGENT.into(), value: 100, tenants, preempts: true, ..Default::default() };
     let low = v1::Priority { name: LOW.into(), preemptible: true, ..Default::default() };
     for priority in [urgent, low] {
         let create = v1::SetPriorityRequest {

@@ -261,12 +261,13 @@ fn service(out: Option<&NodeOut>) -> String {
 
 /// The nodes of a partition, and its limits.
 fn selected(partition: &Partition) -> String {
-    let Partition { constraint, default_limit_ms, max_limit_ms, is_default, tenants } = partition;
+    let Partition { constraint, default_limit_ms, max_limit_ms, is_default, tenants, owners } = partition;
     let nodes = if constraint.is_empty() { "all machines".to_owned() } else { format!("machines {constraint}") };
     let limit = |what: &str, ms| if ms == 0 { String::new() } else { format!(", {what} {}", span(ms)) };
     let limits = [limit("default limit", *default_limit_ms), limit("longest limit", *max_limit_ms)].concat();
     let access = if tenants.is_empty() { String::new() } else { format!(", for tenants {}", tenants.join(",")) };
-    format!("{nodes}{limits}{access}{}", if *is_default { ", the default" } else { "" })
+    let owned = if owners.is_empty() { String::new() } else { format!(", owned by {}", owners.join(",")) };
+    format!("{nodes}{limits}{access}{owned}{}", if *is_default { ", the default" } else { "" })
 }
 
 /// The user or the machine for which a token stands.

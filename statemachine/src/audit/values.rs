@@ -56,9 +56,7 @@ impl Kind {
         match self {
             Kind::Policy => policy(&Planning::default()),
             Kind::Tenant => tenant(state, &Tenant::default()),
-            Kind::Priority => {
-                priority(state, &Priority { value: 0, tenants: Vec::new(), preempts: false, preemptible: false })
-            }
+            Kind::Priority => priority(state, &Priority::default()),
             Kind::Reservation | Kind::ChangedReservation => {
                 ["tenants", "users", "reason"].map(|name| (name, or_none(None::<&str>))).into()
             }
@@ -230,13 +228,14 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
 }
 
 fn priority(state: &State, priority: &Priority) -> Values {
-    let Priority { value, tenants, preempts, preemptible } = priority;
+    let Priority { value, tenants, preempts, preemptible, across_tenants } = priority;
     let tenants: Vec<&str> = tenants.iter().filter_map(|id| state.listed_tenant_name(*id)).collect();
     vec![
         ("value", value.to_string()),
         ("tenants", text(&tenants.join(","))),
         ("preempts", preempts.to_string()),
         ("preemptible", preemptible.to_string()),
+        ("across-tenants", across_tenants.to_string()),
     ]
 }
 

@@ -640,6 +640,8 @@ pub struct SetPriority {
     pub tenants: Vec<String>,
     pub preempts: bool,
     pub preemptible: bool,
+    #[serde(with = "Extension::<261>")]
+    pub across_tenants: bool,
 }
 
 /// Placements computed at one log index. `apply` checks each again, since the state may have changed.

@@ -286,6 +286,9 @@ pub const FIELDS: &[Field] = &[
     Field { number: 257, of: "UserKey", name: "owner", level: 7 },
     Field { number: 258, of: "Txn", name: "access", level: 7 },
     Field { number: 259, of: "AccessToken", name: "sessions", level: 7 },
+    Field { number: 260, of: "Priority", name: "across_tenants", level: 7 },
+    Field { number: 261, of: "SetPriority", name: "across_tenants", level: 7 },
+    Field { number: 262, of: "Partition", name: "owners", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

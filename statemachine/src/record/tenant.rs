@@ -226,7 +226,7 @@ pub struct Usage {
 }
 
 /// A named priority: its value, the tenants that may use it, and its part in preemption.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Priority {
     pub value: i32,
     /// Tenants that may use it, with all tenants below them. See `State::class_admits`.
@@ -234,6 +234,9 @@ pub struct Priority {
     /// Its jobs may preempt preemptible jobs of a lower priority.
     pub preempts: bool,
     pub preemptible: bool,
+    /// Its value also orders jobs of different tenants.
+    #[serde(with = "Extension::<260>")]
+    pub across_tenants: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

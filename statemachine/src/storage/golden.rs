@@ -288,7 +288,7 @@ fn record_encodings_match_the_golden_file() {
     of_users.policy.members = vec!["alice".into()];
     golden.record("tenant.of_members", &of_users);
     let tenants = vec![TenantId(1), TenantId(300)];
-    golden.record("priority", &Priority { value: -7, tenants, preempts: true, preemptible: false });
+    golden.record("priority", &Priority { value: -7, tenants, preempts: true, ..Priority::default() });
     let part = PlacementPart {
         node: NodeId(1),
         epoch: 2,

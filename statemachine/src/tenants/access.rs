@@ -66,10 +66,11 @@ impl State {
         list.contains(&TenantId::ALL) || chain.any(|(id, _)| list.contains(&id))
     }
 
-    /// A class that preempts nobody needs no list.
+    /// A class needs no list unless it harms other tenants: by preempting their jobs, or by going before them.
     pub(crate) fn class_admits(&self, class: &Priority, tenant: Option<TenantId>) -> bool {
         if class.tenants.is_empty() {
-            return !(class.preempts && self.is_closed_by_default());
+            let goes_first = class.across_tenants && class.value > 0;
+            return !((class.preempts || goes_first) && self.is_closed_by_default());
         }
         self.lists_tenant(&class.tenants, tenant)
     }

@@ -25,8 +25,15 @@ pub fn play_all() {
 fn cluster(settings: Settings) -> (World, NodeId) {
     let mut world = World::with(settings);
     for (name, value) in [("low", 0), ("high", 100)] {
-        let class =
-            SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts: true, preemptible: true };
+        let class = SetPriority {
+            name: name.into(),
+            create: true,
+            value,
+            tenants: vec![],
+            preempts: true,
+            preemptible: true,
+            across_tenants: false,
+        };
         world.run(Command::SetPriority(class));
     }
     let (node, _) = world.register(RegisterNode { version: "0.6.0".into(), ..new_node("n1", 1, 1) });

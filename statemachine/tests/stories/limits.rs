@@ -30,7 +30,15 @@ fn tenant(world: &mut World, set: SetTenant) -> Result<(), (Code, String)> {
 
 fn class(world: &mut World, name: &str, value: i32, tenants: &[&str]) {
     let tenants = tenants.iter().map(|name| (*name).to_owned()).collect();
-    let set = SetPriority { name: name.into(), create: true, value, tenants, preempts: false, preemptible: true };
+    let set = SetPriority {
+        name: name.into(),
+        create: true,
+        value,
+        tenants,
+        preempts: false,
+        preemptible: true,
+        across_tenants: false,
+    };
     answer(world.run(Command::SetPriority(set))).unwrap();
 }
 

@@ -12,7 +12,15 @@ fn site() -> (World, NodeId) {
     for (name, value, preempts, preemptible) in
         [("low", 0, false, true), ("high", 100, true, true), ("top", 200, true, false)]
     {
-        let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible };
+        let set = SetPriority {
+            name: name.into(),
+            create: true,
+            value,
+            tenants: vec![],
+            preempts,
+            preemptible,
+            across_tenants: false,
+        };
         assert!(matches!(world.run(Command::SetPriority(set)), Outcome::Done(_)));
     }
     let (node, _) = world.register(new_node("n1", 1, 4));

@@ -245,7 +245,15 @@ fn a_reservation_blocks_preemption_and_drops_claims_on_its_nodes() {
     let (node, _) = world.register(new_node("n1", 1, 1));
     for (name, value) in [("high", 9), ("low", 1)] {
         let (preempts, preemptible) = (value == 9, value == 1);
-        let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible };
+        let set = SetPriority {
+            name: name.into(),
+            create: true,
+            value,
+            tenants: vec![],
+            preempts,
+            preemptible,
+            across_tenants: false,
+        };
         assert!(matches!(world.run(Command::SetPriority(set)), Outcome::Done(_)));
     }
     let of = |class: &str, job: SubmitJob| SubmitJob { priority_class: class.into(), ..job };

@@ -224,6 +224,7 @@ fn a_priority_class_sets_the_priority_and_is_limited_to_its_tenants() {
         tenants: vec!["lab".into()],
         preempts: true,
         preemptible: false,
+        across_tenants: false,
     };
     answer(world.run(Command::SetPriority(urgent.clone()))).unwrap();
     assert_eq!(answer(world.run(Command::SetPriority(urgent))).unwrap_err().0, Code::Conflict);

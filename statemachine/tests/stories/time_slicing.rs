@@ -12,7 +12,15 @@ const SECOND: u64 = 1_000;
 fn site() -> (World, NodeId) {
     let mut world = World::new();
     for (name, value, preemptible) in [("low", 0, true), ("kept", 0, false), ("higher", 1, true)] {
-        let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts: false, preemptible };
+        let set = SetPriority {
+            name: name.into(),
+            create: true,
+            value,
+            tenants: vec![],
+            preempts: false,
+            preemptible,
+            across_tenants: false,
+        };
         assert!(matches!(world.run(Command::SetPriority(set)), Outcome::Done(_)));
     }
     let turns = SetPolicy { turn_gpu_ms: Some(100 * SECOND), turn_run_ms: Some(10 * SECOND), ..SetPolicy::default() };

@@ -90,7 +90,15 @@ fn changing_a_jobs_resources_drops_its_preemption_claim() {
     let mut world = World::new();
     for (name, value) in [("low", 0), ("high", 9)] {
         let (preempts, preemptible) = (value > 0, true);
-        let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible };
+        let set = SetPriority {
+            name: name.into(),
+            create: true,
+            value,
+            tenants: vec![],
+            preempts,
+            preemptible,
+            across_tenants: false,
+        };
         world.run(Command::SetPriority(set));
     }
     let (node, _) = world.register(new_node("n1", 1, 4));

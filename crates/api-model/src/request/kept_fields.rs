@@ -21,12 +21,13 @@ pub trait KeepsFields: Sized {
 
 impl KeepsFields for v1::Priority {
     fn keep_field(&mut self, field: &str, present: &Self) -> bool {
-        let Self { name: _, value, tenants, preempts, preemptible } = present.clone();
+        let Self { name: _, value, tenants, preempts, preemptible, across_tenants } = present.clone();
         match field {
             "value" => self.value = value,
             "tenants" => self.tenants = tenants,
             "preempts" => self.preempts = preempts,
             "preemptible" => self.preemptible = preemptible,
+            "across_tenants" => self.across_tenants = across_tenants,
             _ => return false,
         }
         true
@@ -35,13 +36,14 @@ impl KeepsFields for v1::Priority {
 
 impl KeepsFields for v1::Partition {
     fn keep_field(&mut self, field: &str, present: &Self) -> bool {
-        let Self { name: _, nodes: _, constraint, default_limit_ms, max_limit_ms, is_default, tenants } =
+        let Self { name: _, nodes: _, constraint, default_limit_ms, max_limit_ms, is_default, tenants, owners } =
             present.clone();
         match field {
             "constraint" => self.constraint = constraint,
             "default_limit_ms" => self.default_limit_ms = default_limit_ms,
             "max_limit_ms" => self.max_limit_ms = max_limit_ms,
             "is_default" => self.is_default = is_default,
+            "owners" => self.owners = owners,
             "tenants" => self.tenants = tenants,
             _ => return false,
         }
@@ -78,6 +80,7 @@ pub struct PrioritySettings {
     pub tenants: Option<Vec<String>>,
     pub preempts: Option<bool>,
     pub preemptible: Option<bool>,
+    pub across_tenants: Option<bool>,
 }
 
 impl PrioritySettings {
@@ -91,6 +94,7 @@ impl PrioritySettings {
             tenants: omitted.given_or_default("tenants", self.tenants),
             preempts: omitted.given_or_default("preempts", self.preempts),
             preemptible: omitted.given_or_default("preemptible", self.preemptible),
+            across_tenants: omitted.given_or_default("across_tenants", self.across_tenants),
         };
         let keep = omitted.fill(&mut class, present);
         (class, keep)

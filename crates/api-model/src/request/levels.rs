@@ -61,9 +61,25 @@ impl NeedsLevel for v1::SetPolicyRequest {
     }
 }
 
+impl NeedsLevel for v1::Priority {
+    fn new_field(&self) -> Option<NewField> {
+        self.across_tenants.then_some(NewField { flag: "--across-tenants", key: "across_tenants" })
+    }
+}
+
+impl NeedsLevel for v1::Partition {
+    fn new_field(&self) -> Option<NewField> {
+        (!self.owners.is_empty()).then_some(NewField { flag: "--owners of a partition", key: "owners" })
+    }
+}
+
 impl NeedsLevel for v1::ApplySiteRequest {
     fn new_field(&self) -> Option<NewField> {
-        self.site.as_ref()?.policy.as_ref()?.new_field()
+        let site = self.site.as_ref()?;
+        let of_policy = site.policy.as_ref().and_then(NeedsLevel::new_field);
+        of_policy
+            .or_else(|| site.priorities.iter().find_map(NeedsLevel::new_field))
+            .or_else(|| site.partitions.iter().find_map(NeedsLevel::new_field))
     }
 }
 
@@ -89,6 +105,8 @@ mod tests {
         assert!(v1::UpdateJobRequest { limit_change_ms: -1, ..Default::default() }.new_field().is_some());
         assert!(v1::UpdateJobRequest { limit_ms: Some(1), ..Default::default() }.new_field().is_none());
         assert!(v1::SetReservationRequest { duration_change_ms: 1, ..Default::default() }.new_field().is_some());
+        assert!(v1::Priority { across_tenants: true, ..Default::default() }.new_field().is_some());
+        assert!(v1::Partition { owners: vec!["lab".into()], ..Default::default() }.new_field().is_some());
         assert!(v1::SetReservationRequest::default().new_field().is_none());
         assert!(v1::SetPolicyRequest { keep_files_ms: Some(1), ..Default::default() }.new_field().is_some());
     }
@@ -164,9 +182,10 @@ mod tests {
             default_priority_class: _, max_priority: _, request_id: _, order: _, reservations: _, aged_after_ms: _,
             min_run_ms: _, preemptions: _, claim_ms: _, turn_gpu_ms: _, turn_run_ms: _, turn_wait_ms: _,
         } = Default::default();
-        let v1::Priority { name: _, value: _, tenants: _, preempts: _, preemptible: _ } = Default::default();
+        let v1::Priority { name: _, value: _, tenants: _, preempts: _, preemptible: _, across_tenants: _ } =
+            Default::default();
         let v1::Partition {
-            tenants: _, name: _, constraint: _, default_limit_ms: _, max_limit_ms: _, is_default: _, nodes: _,
+            tenants: _, name: _, constraint: _, default_limit_ms: _, max_limit_ms: _, is_default: _, nodes: _, owners: _,
         } = Default::default();
         let v1::CreateReservationRequest {
             request_id: _, name: _, maintenance: _, tenants: _, users: _, nodes: _, gpu_type: _, labels: _, count: _,

@@ -121,6 +121,7 @@ pub struct Priority {
     pub tenants: Vec<String>,
     pub preempts: bool,
     pub preemptible: bool,
+    pub across_tenants: bool,
 }
 
 impl Priority {
@@ -131,6 +132,7 @@ impl Priority {
             tenants: priority.tenants.clone(),
             preempts: priority.preempts,
             preemptible: priority.preemptible,
+            across_tenants: priority.across_tenants,
         }
     }
 }
@@ -144,6 +146,7 @@ pub struct Partition {
     pub default: bool,
     pub nodes: Vec<String>,
     pub tenants: Vec<String>,
+    pub owners: Vec<String>,
 }
 
 impl Partition {
@@ -156,6 +159,7 @@ impl Partition {
             default: partition.is_default,
             nodes: partition.nodes.clone(),
             tenants: partition.tenants.clone(),
+            owners: partition.owners.clone(),
         }
     }
 }

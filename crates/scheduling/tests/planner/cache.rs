@@ -131,8 +131,15 @@ impl History {
     fn new(nodes: Vec<(NodeModel, u8)>) -> Self {
         let mut history = Self { site: Site::default(), nodes: Vec::new(), running: Vec::new() };
         for (name, value, preempts, preemptible) in [("low", 0, false, true), ("high", 50, true, false)] {
-            let set =
-                SetPriority { name: name.into(), create: true, value, tenants: Vec::new(), preempts, preemptible };
+            let set = SetPriority {
+                name: name.into(),
+                create: true,
+                value,
+                tenants: Vec::new(),
+                preempts,
+                preemptible,
+                across_tenants: false,
+            };
             history.site.command(Command::SetPriority(set));
         }
         nodes.into_iter().for_each(|(node, rack)| history.join(node, rack));

@@ -11,7 +11,15 @@ use statemachine::spec::Shape;
 use statemachine::{Command, JobId, NodeId, Outcome, State, TaskKey, Token};
 
 fn class(site: &mut Site, name: &str, value: i32, preempts: bool, preemptible: bool) {
-    let set = SetPriority { name: name.into(), create: true, value, tenants: Vec::new(), preempts, preemptible };
+    let set = SetPriority {
+        name: name.into(),
+        create: true,
+        value,
+        tenants: Vec::new(),
+        preempts,
+        preemptible,
+        across_tenants: false,
+    };
     assert!(matches!(site.command(Command::SetPriority(set)), Outcome::Done(_)));
 }
 

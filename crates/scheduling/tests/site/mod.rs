@@ -195,7 +195,8 @@ impl Site {
     pub fn urgent_and_low(&mut self) {
         for (name, value, preempts) in [("low", 0, false), ("high", 100, true)] {
             let (name, create, tenants) = (name.into(), true, Vec::new());
-            let set = SetPriority { name, create, value, tenants, preempts, preemptible: !preempts };
+            let set =
+                SetPriority { name, create, value, tenants, preempts, preemptible: !preempts, across_tenants: false };
             self.done(Command::SetPriority(set));
         }
         self.policy(SetPolicy { turn_gpu_ms: Some(0), ..SetPolicy::default() });

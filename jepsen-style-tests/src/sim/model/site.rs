@@ -80,7 +80,7 @@ fn open_partition(rng: &mut Rng) -> Command {
         default_limit_ms: 3_600_000,
         max_limit_ms: 7_200_000,
         is_default: true,
-        tenants: Vec::new(),
+        ..Partition::default()
     };
     Command::SetPartition { name: "main".to_owned(), partition: Some(partition) }
 }

@@ -29,7 +29,15 @@ pub fn priority_of(name: &str) -> SetPriority {
     let urgent = name == URGENT;
     let (create, tenants) = (true, Vec::new());
     let value = if urgent { 100 } else { 0 };
-    SetPriority { name: name.to_owned(), create, value, tenants, preempts: urgent, preemptible: !urgent }
+    SetPriority {
+        name: name.to_owned(),
+        create,
+        value,
+        tenants,
+        preempts: urgent,
+        preemptible: !urgent,
+        across_tenants: false,
+    }
 }
 
 /// Draws optional node constraints, which always leave a gang some racks and a single-node job some nodes. The named

@@ -43,8 +43,8 @@ pub(super) fn set_policy(request: v1::SetPolicyRequest) -> Result<SetPolicy, Sta
 }
 
 pub(super) fn set_priority(class: v1::Priority, create: bool) -> SetPriority {
-    let v1::Priority { name, value, tenants, preempts, preemptible } = class;
-    SetPriority { name, create, value, tenants, preempts, preemptible }
+    let v1::Priority { name, value, tenants, preempts, preemptible, across_tenants } = class;
+    SetPriority { name, create, value, tenants, preempts, preemptible, across_tenants }
 }
 
 pub(super) fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Status> {
@@ -116,6 +116,7 @@ pub(super) fn partition(request: &v1::Partition) -> Result<Partition, Status> {
         max_limit_ms: request.max_limit_ms,
         is_default: request.is_default,
         tenants: if has(&request.tenants, EVERYONE) { Vec::new() } else { request.tenants.clone() },
+        owners: request.owners.clone(),
     })
 }
 

@@ -192,12 +192,12 @@ fn idle_to_proto(change: &IdlePolicyChange) -> v1::IdlePolicyChange {
 }
 
 fn priority_to_proto(class: SetPriority) -> v1::Priority {
-    let SetPriority { name, create: _, value, tenants, preempts, preemptible } = class;
-    v1::Priority { name, value, tenants, preempts, preemptible }
+    let SetPriority { name, create: _, value, tenants, preempts, preemptible, across_tenants } = class;
+    v1::Priority { name, value, tenants, preempts, preemptible, across_tenants }
 }
 
 pub(super) fn partition_to_proto((name, partition): (String, Partition)) -> v1::Partition {
-    let Partition { constraint, default_limit_ms, max_limit_ms, is_default, tenants } = partition;
+    let Partition { constraint, default_limit_ms, max_limit_ms, is_default, tenants, owners } = partition;
     let constraint = constraint.to_string();
-    v1::Partition { name, constraint, default_limit_ms, max_limit_ms, is_default, nodes: Vec::new(), tenants }
+    v1::Partition { name, constraint, default_limit_ms, max_limit_ms, is_default, nodes: Vec::new(), tenants, owners }
 }

@@ -223,6 +223,7 @@ fn show_priority(state: &State, name: &str, class: &Priority) -> v1::Priority {
         tenants: class.tenants.iter().filter_map(|id| state.listed_tenant_name(*id)).map(str::to_owned).collect(),
         preempts: class.preempts,
         preemptible: class.preemptible,
+        across_tenants: class.across_tenants,
     }
 }
 

@@ -128,8 +128,15 @@ fn urgent(min_run_ms: u64) -> World {
     let mut world = World::new();
     world.run(Command::SetPolicy(Box::new(SetPolicy { min_run_ms: Some(min_run_ms), ..SetPolicy::default() })));
     for (name, value, preempts) in [("low", 10, false), ("high", 100, true)] {
-        let set =
-            SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible: !preempts };
+        let set = SetPriority {
+            name: name.into(),
+            create: true,
+            value,
+            tenants: vec![],
+            preempts,
+            preemptible: !preempts,
+            across_tenants: false,
+        };
         world.run(Command::SetPriority(set));
     }
     let (node, _) = world.register(new_node("n1", 1, 2));

@@ -63,6 +63,7 @@ impl Lab {
                 tenants: vec![],
                 preempts,
                 preemptible: !preempts,
+                across_tenants: false,
             };
             world.run(Command::SetPriority(class));
         }

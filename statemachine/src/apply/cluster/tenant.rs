@@ -127,8 +127,9 @@ pub(crate) fn remove(state: &mut State, name: &str) -> Result<Reply, Rejection> 
         let refusal = Rejection::new(Code::NotEmpty, format!("tenant {name:?} has the service {service}"));
         return Err(refusal.with_cause(Cause::UsedByService { service: service.clone() }));
     }
-    // Dropping the last name from a partition's list would open it to all tenants.
-    let lists_tenant = |partition: &Partition| partition.tenants.iter().any(|listed| listed == name);
+    // Dropping the last name from a partition's list would open it to all tenants, or leave its nodes without owner.
+    let lists_tenant =
+        |partition: &Partition| partition.tenants.iter().chain(&partition.owners).any(|listed| listed == name);
     if let Some((partition, _)) = state.meta.partitions.iter().find(|(_, partition)| lists_tenant(partition)) {
         return Err(conflict(format!("partition {partition:?} lists tenant {name:?}: change the partition first")));
     }
@@ -157,7 +158,8 @@ pub(crate) fn set_priority(state: &mut State, set: &SetPriority) -> Result<Reply
         return Err(Rejection::new(Code::Limit, format!("there are {MAX_PRIORITIES} priorities, the limit")));
     }
     let tenants = find_all(state, &set.tenants)?;
-    let class = Priority { value: set.value, tenants, preempts: set.preempts, preemptible: set.preemptible };
+    let SetPriority { value, preempts, preemptible, across_tenants, .. } = *set;
+    let class = Priority { value, tenants, preempts, preemptible, across_tenants };
     state.priorities.insert(set.name.clone(), class);
     state.meta.policy = state.meta.policy.saturating_add(1);
     DONE
@@ -204,6 +206,14 @@ pub(crate) fn find_all(state: &State, names: &[String]) -> Result<Vec<TenantId>,
         return Err(invalid(format!("tenants names {}, the limit is {MAX_ALLOWED_TENANTS}", names.len())));
     }
     names.iter().map(|name| find_listed(state, name)).collect()
+}
+
+/// Each owner of a partition must be named: if all tenants owned it, none would.
+pub(crate) fn check_owners(state: &State, names: &[String]) -> Result<(), Rejection> {
+    if names.len() > MAX_ALLOWED_TENANTS {
+        return Err(invalid(format!("owners names {}, the limit is {MAX_ALLOWED_TENANTS}", names.len())));
+    }
+    names.iter().try_for_each(|name| find(state, name).map(drop))
 }
 
 /// In a secure cluster, refuses a user who may not put a job into the tenant.

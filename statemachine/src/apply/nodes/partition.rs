@@ -25,6 +25,7 @@ pub(crate) fn set(state: &mut State, name: &str, partition: Option<&Partition>) 
 /// Like `set`, for a caller that changes several partitions and then refreshes the jobs once.
 pub(crate) fn store(state: &mut State, name: &str, partition: Option<&Partition>) -> Result<Reply, Rejection> {
     tenant::find_all(state, partition.map_or(&[], |partition| &partition.tenants))?;
+    tenant::check_owners(state, partition.map_or(&[], |partition| &partition.owners))?;
     let broken_rule = broken_name_rule(state, name);
     let partitions = &mut state.meta.partitions;
     let refuse = |code, detail: String| Err(Rejection::new(code, detail));

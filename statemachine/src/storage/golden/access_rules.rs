@@ -1,10 +1,10 @@
 //! Samples of default tenants, limits per user, restricted partitions and the owners of keys.
 
 use super::Golden;
-use crate::command::SetTenant;
 use crate::command::txn::{KeyAccess, Txn};
+use crate::command::{SetPriority, SetTenant};
 use crate::nodes::selector::{PartitionAccess, Selector};
-use crate::record::{Partition, Policy, UserKey};
+use crate::record::{Partition, Policy, Priority, UserKey};
 
 pub(super) fn partition_access() -> PartitionAccess {
     let denied = [("owned".to_owned(), "owner=vision".parse().unwrap())].into();
@@ -30,6 +30,9 @@ pub(super) fn records(golden: &mut Golden) {
         .record("policy.first_shared_job", &Policy { first_shared_job: Some(crate::JobId(300)), ..Policy::default() });
     golden.record("set_tenant.members_read", &SetTenant { members_read: Some(true), ..SetTenant::default() });
     golden.record("partition.tenants", &Partition { tenants: vec!["vision".into()], ..Partition::default() });
+    golden.record("partition.owners", &Partition { owners: vec!["vision".into()], ..Partition::default() });
+    golden.record("priority.across_tenants", &Priority { across_tenants: true, ..Priority::default() });
+    golden.record("set_priority.across_tenants", &SetPriority { across_tenants: true, ..SetPriority::default() });
     golden.record("selector.partitions", &Selector { partitions: partition_access(), ..Selector::default() });
     golden.record("user_key.owner", &UserKey { owner: Some("ann".into()), ..super::samples::user_key() });
     golden.record("txn.access", &[KeyAccess::Own, KeyAccess::All].map(|access| Txn { access, ..Txn::default() }));

@@ -252,6 +252,7 @@ pub(super) fn commands() -> Vec<Command> {
             tenants: vec!["a".into()],
             preempts: true,
             preemptible: true,
+            across_tenants: false,
         }),
         Command::RemovePriority { name: "urgent".into() },
         Command::SetPolicy(Box::new(SetPolicy {
@@ -386,7 +387,7 @@ pub(super) fn partition() -> Partition {
         default_limit_ms: 3_600_000,
         max_limit_ms: 70_000_000,
         is_default: true,
-        tenants: Vec::new(),
+        ..Partition::default()
     }
 }
 

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::exceeding_jobs;
 use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
@@ -62,6 +63,10 @@ pub(crate) struct SetArgs {
     /// "*" admits all [default: all]
     #[arg(long, value_name = "TENANTS", value_delimiter = ',')]
     tenants: Option<Vec<String>>,
+    /// Tenants that own the partition's nodes, with their subtenants. To start there they preempt any other tenant's
+    /// jobs, which preempt nothing there; "" for none [default: none]
+    #[arg(long, value_name = "TENANTS", value_delimiter = ',')]
+    owners: Option<Vec<String>>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -99,6 +104,7 @@ pub(crate) fn request(args: SetArgs) -> Result<(v1::Partition, OmittedFields), F
         is_default: omitted.given_or_default("is_default", args.default),
         nodes: Vec::new(),
         tenants: omitted.given_or_default("tenants", args.tenants.map(|names| listed(&names.join(",")))),
+        owners: omitted.given_or_default("owners", args.owners.map(|names| listed(&names.join(",")))),
     };
     Ok((partition, omitted))
 }
@@ -111,6 +117,7 @@ fn set(args: SetArgs, global: &Global) -> Outcome {
         let existing =
             client.list_partitions(v1::ListPartitionsRequest { read: read_mode(false), nodes: false }).await?;
         let keep = omitted.fill(&mut partition, existing.partitions.iter().find(|present| present.name == name));
+        require_level_of(&client, &partition).await?;
         change(&client, v1::SetPartitionRequest { partition: Some(partition), keep, ..Default::default() }).await
     })?;
     report_change(&name, "is set. ares partition list shows its nodes", global)
@@ -163,10 +170,12 @@ fn list(global: &Global) -> Outcome {
             limit(partition.max_limit_ms),
             nodes(partition),
             allowed_tenants(partition),
+            if partition.owners.is_empty() { "-".to_owned() } else { partition.owners.join(",") },
         ],
         json: view::to_json(view::Partition::new(partition)),
     });
-    output::rows(global.output, &["PARTITION", "DEFAULT", "LIMIT", "LONGEST", "MACHINES", "TENANTS"], rows.collect());
+    let titles = ["PARTITION", "DEFAULT", "LIMIT", "LONGEST", "MACHINES", "TENANTS", "OWNERS"];
+    output::rows(global.output, &titles, rows.collect());
     if global.output == Format::Table && reply.partitions.is_empty() {
         eprintln!("No partitions are defined: sbatch and sinfo show all nodes as the partition main.");
     }

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::tenant::is_closed_by_default;
 use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::Outcome;
@@ -52,7 +53,7 @@ pub(crate) struct Set {
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     value: Option<i32>,
     /// Tenants that may use the class, with their subtenants; "*" admits all [default: all, but in a secure cluster
-    /// nobody if the class preempts]
+    /// nobody if the class preempts or goes before other tenants]
     #[arg(long, value_delimiter = ',', value_name = "TENANT")]
     tenants: Option<Vec<String>>,
     /// Allow jobs in this class to preempt lower-priority preemptible jobs
@@ -63,6 +64,11 @@ pub(crate) struct Set {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "true|false", hide_possible_values = true)]
     preemptible: Option<bool>,
+    /// Rank jobs in this class by its value before fair share: ahead of other tenants' jobs or, if it is negative,
+    /// behind them
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "true|false", hide_possible_values = true)]
+    across_tenants: Option<bool>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -81,9 +87,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
 
 /// The class after the change, and the fields that it keeps.
 pub(crate) fn request(set: Set, existing: &[v1::Priority]) -> (v1::Priority, Vec<String>) {
-    let Set { priority, value, tenants, preempts, preemptible } = set;
+    let Set { priority, value, tenants, preempts, preemptible, across_tenants } = set;
     let tenants = tenants.map(|names| listed(&names.join(",")));
-    PrioritySettings { value, tenants, preempts, preemptible }.into_class(priority, existing)
+    PrioritySettings { value, tenants, preempts, preemptible, across_tenants }.into_class(priority, existing)
 }
 
 fn change(set: Set, create: bool, global: &Global) -> Outcome {
@@ -92,6 +98,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     runtime()?.block_on(async {
         let existing = client.list_priorities(v1::ListPrioritiesRequest { read: read_mode(false) }).await?;
         let (class, keep) = request(set, &existing.priorities);
+        require_level_of(&client, &class).await?;
         let request = v1::SetPriorityRequest { request_id: proto::request_id(), create, priority: Some(class), keep };
         with_warnings(&client, async { client.set_priority(request).await.map_err(by_options) }).await
     })?;
@@ -123,16 +130,23 @@ fn list(global: &Global) -> Outcome {
             yes(priority.preempts),
             yes(priority.preemptible),
             allowed_tenants(priority, is_closed),
+            yes(priority.across_tenants),
         ],
         json: view::to_json(view::Priority::new(priority)),
     });
-    output::rows(global.output, &["PRIORITY", "VALUE", "PREEMPTS", "PREEMPTIBLE", "TENANTS"], rows.collect());
+    let titles = ["PRIORITY", "VALUE", "PREEMPTS", "PREEMPTIBLE", "TENANTS", "ACROSS-TENANTS"];
+    output::rows(global.output, &titles, rows.collect());
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether a secure cluster admits only the tenants that the class lists.
+pub(super) fn needs_tenant_list(class: &v1::Priority) -> bool {
+    class.preempts || class.across_tenants && class.value > 0
 }
 
 fn allowed_tenants(class: &v1::Priority, is_closed_by_default: bool) -> String {
     match class.tenants.as_slice() {
-        [] if class.preempts && is_closed_by_default => "none".to_owned(),
+        [] if needs_tenant_list(class) && is_closed_by_default => "none".to_owned(),
         [] => "all".to_owned(),
         tenants => tenants.join(","),
     }

@@ -10,6 +10,7 @@ use vocabulary::members::is_wildcard;
 use vocabulary::site::{DEFAULTS, PARTITIONS, PRIORITIES};
 
 use super::object_key::path;
+use super::priority::needs_tenant_list;
 use super::tenant::is_closed_by_default;
 use super::tenant_warnings;
 use crate::commands::access::offboard::NO_ROLE;
@@ -76,6 +77,7 @@ fn about_site(site: &v1::Site, facts: &ClusterFacts) -> Vec<String> {
     for partition in &site.partitions {
         warnings.extend(about_constraint(&path(PARTITIONS, &partition.name), &partition.constraint, nodes));
     }
+    warnings.extend(site.partitions.iter().filter_map(|partition| about_owned_nodes(partition, site, nodes)));
     warnings.extend(site.priorities.iter().filter_map(|class| about_class(class, &site.priorities)));
     if facts.is_closed_by_default {
         warnings.extend(site.priorities.iter().filter_map(about_closed_class));
@@ -106,6 +108,29 @@ fn about_constraint(object: &str, constraint: &str, nodes: &[v1::Node]) -> Optio
     selects_nothing.then(|| format!("No node meets the constraint {constraint} of {object}."))
 }
 
+/// Users who name no partition do not expect to be preempted, so guests should come to owned nodes by choice.
+fn about_owned_nodes(owned: &v1::Partition, site: &v1::Site, nodes: &[v1::Node]) -> Option<String> {
+    if owned.owners.is_empty() {
+        return None;
+    }
+    let default = site.partitions.iter().find(|partition| partition.is_default)?;
+    let admits_only_owners =
+        !default.tenants.is_empty() && default.tenants.iter().all(|tenant| owned.owners.contains(tenant));
+    if admits_only_owners {
+        return None;
+    }
+    let is_in_both = |node: &&v1::Node| {
+        [default, owned].iter().all(|it| it.constraint.is_empty() || meets_constraint(node, &it.constraint))
+    };
+    let node = nodes.iter().find(is_in_both)?;
+    Some(format!(
+        "The default partition {} includes nodes that {} owns, such as {}: any other tenant's job there can be preempted.",
+        default.name,
+        owned.owners.join(", "),
+        node.name
+    ))
+}
+
 fn about_class(class: &v1::Priority, all: &[v1::Priority]) -> Option<String> {
     let has_victims = all.iter().any(|other| other.preemptible && other.value < class.value);
     let name = path(PRIORITIES, &class.name);
@@ -113,13 +138,12 @@ fn about_class(class: &v1::Priority, all: &[v1::Priority]) -> Option<String> {
 }
 
 fn about_closed_class(class: &v1::Priority) -> Option<String> {
-    if !class.preempts || !class.tenants.is_empty() {
+    if !needs_tenant_list(class) || !class.tenants.is_empty() {
         return None;
     }
     let name = path(PRIORITIES, &class.name);
-    Some(format!(
-        "{name} preempts and lists no tenants, so nobody can use it: name some with --tenants, or '*' for all."
-    ))
+    let harm = if class.preempts { "preempts" } else { "goes before other tenants" };
+    Some(format!("{name} {harm} and lists no tenants, so nobody can use it: name some with --tenants, or '*' for all."))
 }
 
 fn about_new_users(client: &Client, before: &v1::Site, after: &v1::Site) -> Option<String> {

@@ -45,10 +45,12 @@ pub(super) fn print(changes: &BTreeMap<String, Change>, format: Format) {
 }
 
 impl Change {
-    /// Only partitions and classes that do not preempt need no list.
+    /// Only partitions and classes that neither preempt nor go before other tenants need no list.
     fn opens_to_all_tenants(&self) -> bool {
         let Self { section, before, after } = self;
-        let needs_no_list = *section == PARTITIONS || (*section == PRIORITIES && after["preempts"].is_null());
+        let goes_first = !after["across-tenants"].is_null() && after["value"].as_i64() > Some(0);
+        let is_harmless = after["preempts"].is_null() && !goes_first;
+        let needs_no_list = *section == PARTITIONS || (*section == PRIORITIES && is_harmless);
         needs_no_list && after.is_object() && !before["tenants"].is_null() && after["tenants"].is_null()
     }
 

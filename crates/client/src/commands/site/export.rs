@@ -207,24 +207,27 @@ fn tenant_table(tenant: v1::SetTenantRequest) -> (String, Value) {
 }
 
 fn priority_table(class: v1::Priority) -> (String, Value) {
-    let v1::Priority { name, value, tenants, preempts, preemptible } = class;
+    let v1::Priority { name, value, tenants, preempts, preemptible, across_tenants } = class;
     let rows = [
         ("value", json!(value)),
         ("tenants", json!((!tenants.is_empty()).then_some(tenants))),
         ("preempts", json!(preempts.then_some(true))),
         ("preemptible", json!(preemptible.then_some(true))),
+        ("across-tenants", json!(across_tenants.then_some(true))),
     ];
     (name, table(&rows, None))
 }
 
 fn partition_table(partition: v1::Partition) -> (String, Value) {
-    let v1::Partition { name, constraint, default_limit_ms, max_limit_ms, is_default, nodes: _, tenants } = partition;
+    let v1::Partition { name, constraint, default_limit_ms, max_limit_ms, is_default, nodes: _, tenants, owners } =
+        partition;
     let rows = [
         ("constraint", json!(non_empty(&constraint))),
         ("default-limit", json!(unless_zero(default_limit_ms))),
         ("max-limit", json!(unless_zero(max_limit_ms))),
         ("default", json!(is_default.then_some(true))),
         ("tenants", json!((!tenants.is_empty()).then_some(tenants))),
+        ("owners", json!((!owners.is_empty()).then_some(owners))),
     ];
     (name, table(&rows, None))
 }

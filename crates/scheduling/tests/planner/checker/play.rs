@@ -108,6 +108,7 @@ impl Player {
                 tenants: Vec::new(),
                 preempts: class.preempts,
                 preemptible: class.preemptible,
+                across_tenants: false,
             }));
         }
         // The model has no time slicing, and no protection after repeated preemptions.

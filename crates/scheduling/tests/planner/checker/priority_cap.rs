@@ -87,8 +87,15 @@ fn site_for(scenario: &Scenario, cap: Option<i32>) -> Site {
         site.tenant(SetTenant { name: name.into(), members: Some(vec!["*".into()]), ..SetTenant::default() });
     }
     if let Some(Class { name, value, preempts, preemptible }) = scenario.default_class {
-        let class =
-            SetPriority { name: name.into(), create: true, value, tenants: vec!["*".into()], preempts, preemptible };
+        let class = SetPriority {
+            name: name.into(),
+            create: true,
+            value,
+            tenants: vec!["*".into()],
+            preempts,
+            preemptible,
+            across_tenants: false,
+        };
         site.command(Command::SetPriority(class));
     }
     site.command_of("root", Command::SetPerson { name: "root".into(), role: Role::Admin });

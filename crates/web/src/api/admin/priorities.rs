@@ -20,12 +20,14 @@ use crate::rpc::{RpcClient, call};
 pub(super) struct PriorityChange {
     /// Higher priorities start first. A new class needs it.
     value: Option<i32>,
-    /// The tenants that may use the class; "*" admits all. So does an empty list, unless the class preempts and the
-    /// cluster is secure.
+    /// The tenants that may use the class; "*" admits all. So does an empty list, unless the cluster is secure and
+    /// the class preempts or goes before other tenants.
     tenants: Option<Vec<String>>,
     /// Its jobs may preempt preemptible jobs of lower priority.
     preempts: Option<bool>,
     preemptible: Option<bool>,
+    /// The value ranks its jobs before fair share does: ahead of other tenants' jobs or, if negative, behind them.
+    across_tenants: Option<bool>,
 }
 
 impl Resource for view::Priority {
@@ -44,13 +46,14 @@ impl Resource for view::Priority {
     }
 
     async fn set(cx: &Context, name: String, change: PriorityChange, create: bool) -> Result<(), Problem> {
-        let PriorityChange { value, tenants, preempts, preemptible } = change;
+        let PriorityChange { value, tenants, preempts, preemptible, across_tenants } = change;
         if create && value.is_none() {
             return Err(Problem::invalid_field("value", "a new priority class needs it".to_owned()));
         }
         let existing = cx.rpc.read(call!(tenants, list_priorities, v1::ListPrioritiesRequest::default())).await?;
-        let settings = PrioritySettings { value, tenants, preempts, preemptible };
+        let settings = PrioritySettings { value, tenants, preempts, preemptible, across_tenants };
         let (class, keep) = settings.into_class(name, &existing.priorities);
+        cx.rpc.require_level_of(&class).await?;
         let request = v1::SetPriorityRequest { request_id: cx.request_id()?, create, priority: Some(class), keep };
         cx.rpc.change(call!(tenants, set_priority, request)).await.map(drop)
     }

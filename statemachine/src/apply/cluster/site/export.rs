@@ -162,11 +162,11 @@ fn tenant(state: &State, tenant: &Tenant) -> SetTenant {
 }
 
 fn priority(state: &State, name: &str, class: &Priority) -> SetPriority {
-    let Priority { value, tenants: ids, preempts, preemptible } = class.clone();
+    let Priority { value, tenants: ids, preempts, preemptible, across_tenants } = class.clone();
     let live = ids.iter().filter(|id| state.tenants.get(id).is_none_or(|tenant| !tenant.removed));
     let mut tenants: Vec<String> = live.filter_map(|id| state.listed_tenant_name(*id)).map(str::to_owned).collect();
     if tenants.is_empty() && !ids.is_empty() {
         tenants.push(REMOVED_TENANTS.to_owned());
     }
-    SetPriority { name: name.to_owned(), create: false, value, tenants, preempts, preemptible }
+    SetPriority { name: name.to_owned(), create: false, value, tenants, preempts, preemptible, across_tenants }
 }
