@@ -59,7 +59,7 @@ mod tests {
         (
             "Shape.gpu_types JobOptions.class JobOptions.licenses Selector.account Selector.things GpuMemory.sizes
              Selector.checkpoints Selector.readiness Selector.server_nodes PartitionAccess.denied
-             PartitionAccess.allowed",
+             PartitionAccess.allowed PartitionAccess.own JobOptions.partitions",
             "the state machine fills them in",
         ),
         (
@@ -70,6 +70,7 @@ mod tests {
         ("SetTenant.owners SetTenant.direct_members SetTenant.members_read", "there is no authentication"),
         ("SetPolicy.keep_files_ms SetPolicy.agents_keep_ms", "the shortest retention is longer than a run"),
         ("SubmitJob.request_digest", "the API sets it when it adds job defaults"),
+        ("JobOptions.wait_for_nodes", "only the API reads it"),
         ("JobOptions.abroad", "the federation tier covers it"),
     ];
 

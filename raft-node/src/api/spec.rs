@@ -115,6 +115,8 @@ pub(super) fn submit(job: v1::JobSpec, pins_images: bool) -> Result<SubmitJob, S
         // Set only by a resubmission.
         again_of: JobId(0),
         abroad: policy.map(read_federation_policy),
+        partitions: Vec::new(),
+        wait_for_nodes: false,
     };
     let name = name_or_default(name, &argv, attached.as_ref().is_some_and(|it| !it.script.is_empty()));
     let mut spec = JobSpec {

@@ -140,6 +140,7 @@ impl State {
         }
         if before < 7 && level >= 7 {
             self.migrate_access();
+            self.migrate_partition_labels();
         }
         if before >= 2 || level < 2 {
             return;

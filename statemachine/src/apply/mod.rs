@@ -26,6 +26,7 @@ pub use interning::MAX_GANG_NODES;
 pub use jobs::submit::{
     MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL, check_submission, check_submission_fields, would_accept,
 };
+pub use jobs::trial::{admitted_job, updated_job};
 pub use leases::checkpoint::{RELAY_ACTOR, check_checkpoint_path};
 pub use nodes::register::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS, are_valid_labels};
 use planted::{Bug, planted};

@@ -395,6 +395,7 @@ impl Command {
             Command::PinImage { .. } | Command::RecordFencingFailure { .. } => 7,
             Command::CaptureFiles(_) | Command::ReleaseCopies { .. } => 7,
             Command::SignIn { .. } | Command::SignOut { .. } => 7,
+            Command::UpdateJob(update) if update.options.iter().any(NewOption::is_of_level_7) => 7,
             Command::ControlJob(_) | Command::SetReservation(_) | Command::RemoveFiles(_) => 6,
             Command::HoldRestore | Command::ConfirmRestore => 5,
             Command::SubmitJob(submit) if submit.spec.is_client() => 4,

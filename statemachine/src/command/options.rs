@@ -41,6 +41,9 @@ pub enum NewOption {
     RetryOnExit(Vec<u8>),
     MailTypes(BTreeSet<MailType>),
     MailUser(String),
+    /// Needs feature level 7, like the next one.
+    Partitions(Vec<String>),
+    WaitForNodes(bool),
 }
 
 impl NewOption {
@@ -74,7 +77,13 @@ impl NewOption {
             Self::MailTypes(types) => format!("mail types {}", listed(types.iter().map(|it| it.name()))),
             // Addresses are visible only to the job's owners.
             Self::MailUser(_) => "mail recipients".to_owned(),
+            Self::Partitions(names) => format!("partitions {}", listed(names)),
+            Self::WaitForNodes(waits) => format!("wait for nodes {waits}"),
         }
+    }
+
+    pub(super) fn is_of_level_7(&self) -> bool {
+        matches!(self, Self::Partitions(_) | Self::WaitForNodes(_))
     }
 }
 

@@ -19,7 +19,7 @@ pub struct RequirementsUpdate {
     pub cores_per_rank: Option<u16>,
     pub mem_mib_per_rank: Option<u64>,
     pub constraint: Option<Constraint>,
-    /// Labels of the job to set; an empty value removes one. A partition is a constraint and a label.
+    /// Labels of the job to set; an empty value removes one.
     pub labels: BTreeMap<String, String>,
     /// Replaces all of the job's dependencies.
     pub after: Option<Vec<After>>,

@@ -289,6 +289,9 @@ pub const FIELDS: &[Field] = &[
     Field { number: 260, of: "Priority", name: "across_tenants", level: 7 },
     Field { number: 261, of: "SetPriority", name: "across_tenants", level: 7 },
     Field { number: 262, of: "Partition", name: "owners", level: 7 },
+    Field { number: 263, of: "JobOptions", name: "partitions", level: 7 },
+    Field { number: 264, of: "PartitionAccess", name: "own", level: 7 },
+    Field { number: 265, of: "JobOptions", name: "wait_for_nodes", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -31,9 +31,11 @@ impl StallLimits {
     }
 }
 
-/// Whether the job waits for its user: on a terminal, on a pipe, or as an allocation for steps, like salloc's.
-fn is_interactive(body: &Body) -> bool {
-    body.terminal || body.input || body.argv == ["sleep", "infinity"]
+impl Body {
+    /// Whether the job waits for its user: on a terminal, on a pipe, or as an allocation for steps, like salloc's.
+    pub fn is_interactive(&self) -> bool {
+        self.terminal || self.input || self.argv == ["sleep", "infinity"]
+    }
 }
 
 impl State {
@@ -46,7 +48,7 @@ impl State {
         let timeout_ms = match own.timeout_ms {
             StallLimits::OFF => return None,
             _ if job.service().is_some() => return None,
-            0 if self.body(id).is_none_or(is_interactive) => return None,
+            0 if self.body(id).is_none_or(Body::is_interactive) => return None,
             0 if is_federated || id < site.first_job => 0,
             0 => site.limits.timeout_ms,
             own_ms => own_ms,

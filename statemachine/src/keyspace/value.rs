@@ -45,6 +45,8 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         licenses,
         again_of,
         abroad: policy,
+        partitions,
+        wait_for_nodes: _,
     } = terms.as_deref().unwrap_or(&no_terms);
     // Only an open shape can be doubled.
     let doublings = job.spec.doublings();
@@ -103,6 +105,9 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
     }
     if let Some(body) = body.filter(|body| !body.ready.is_empty()) {
         value["ready"] = body.ready.as_str().into();
+    }
+    if !partitions.is_empty() {
+        value["partitions"] = json!(partitions);
     }
     if shape.host == HostResources::Whole {
         value["whole_nodes"] = true.into();

@@ -6,7 +6,7 @@ pub mod gpu_memory;
 mod gpu_share;
 pub mod license;
 pub mod network_domain;
-mod partition_access;
+pub mod partition_access;
 pub(crate) mod prerequisites;
 mod probation;
 pub mod reservation;

@@ -27,6 +27,8 @@ pub(crate) const NO_ACCOUNT: &str = "its user has no account there that may run 
 pub(crate) const LACKING: &str = "it lacks what the job needs";
 /// Keeps out a node of a partition that the job's tenant may not use.
 pub(crate) const CLOSED_PARTITION: &str = "its partition is closed to the job's tenant";
+/// Keeps out a node that is in none of the job's partitions.
+pub(crate) const OTHER_PARTITION: &str = "it is not in the job's partition";
 
 impl Term {
     fn holds(&self, node: &Node) -> bool {
@@ -218,7 +220,10 @@ impl Selector {
         if self.gpu_share.is_some() && node.has_old_agent() {
             return Some("its agent is too old for a GPU share");
         }
-        if !self.partitions.allows(node) {
+        if !self.partitions.includes(node) {
+            return Some(OTHER_PARTITION);
+        }
+        if !self.partitions.is_open(node) {
             return Some(CLOSED_PARTITION);
         }
         if node.lacks.contains(&self.account) {
@@ -296,7 +301,9 @@ impl Shape {
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = |names: &BTreeSet<String>| names.iter().map(String::as_str).collect::<Vec<_>>().join(",");
+        let partitions: Vec<&str> = self.partitions.own.keys().map(String::as_str).collect();
         let options = [
+            ("--partition", partitions.join(",")),
             ("--constraint", self.constraint.to_string()),
             ("--nodelist", names(&self.only)),
             ("--exclude", names(&self.without)),
@@ -332,7 +339,7 @@ impl fmt::Display for Selector {
         }
         flags.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
         flags.extend(self.gpu_share.map(|request| format!("{} (agent 0.3.0 or later)", request.size)));
-        if !self.partitions.is_unrestricted() {
+        if !self.partitions.denied.is_empty() {
             let denied = crate::auth::rbac::abbreviate_names(self.partitions.denied.keys().map(String::as_str));
             let joint = if flags.is_empty() { "" } else { "and " };
             flags.push(format!("{joint}partition access (its tenant may not use {denied})"));

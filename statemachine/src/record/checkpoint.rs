@@ -61,7 +61,7 @@ pub struct Pin {
     pub is_final: bool,
 }
 
-/// A job's `--constraint`, `--nodelist` and `--exclude`, and the partitions that its tenant may use.
+/// A job's `--constraint`, `--nodelist` and `--exclude`, and the partitions that it may use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFilter {
     pub constraint: Constraint,

@@ -67,6 +67,12 @@ pub struct JobOptions {
     pub no_requeue: bool,
     #[serde(with = "Extension::<135>")]
     pub stall: StallLimits,
+    /// The job may run in any of these. Empty in a submission = the default; in a job, the implicit `main`.
+    #[serde(with = "Extension::<263>")]
+    pub partitions: Vec<String>,
+    /// The leader accepts the job and its updates even if no present nodes could run it.
+    #[serde(with = "Extension::<265>")]
+    pub wait_for_nodes: bool,
 }
 
 /// When a silent attempt is ended. In a job, 0 stands for the site's default.
@@ -174,6 +180,21 @@ impl JobSpec {
         self.terms.as_ref().map_or("", |terms| terms.reservation.as_str())
     }
 
+    pub fn partitions(&self) -> &[String] {
+        self.terms.as_ref().map_or(&[], |terms| &terms.partitions)
+    }
+
+    pub fn set_partitions(&mut self, names: Vec<String>) {
+        if names != self.partitions() {
+            self.terms.get_or_insert_default().partitions = names;
+            self.terms.take_if(|terms| **terms == JobOptions::default());
+        }
+    }
+
+    pub fn waits_for_nodes(&self) -> bool {
+        self.terms.as_ref().is_some_and(|terms| terms.wait_for_nodes)
+    }
+
     pub fn nice(&self) -> i16 {
         self.terms.as_ref().map_or(0, |terms| terms.nice)
     }
@@ -208,6 +229,7 @@ impl JobSpec {
             licenses: terms.licenses.clone(),
             again_of: JobId(0),
             abroad: terms.abroad.clone(),
+            partitions: terms.partitions.clone(),
             ..**terms
         });
         let terms = terms.filter(|terms| *terms != JobOptions::default()).map(Box::new);

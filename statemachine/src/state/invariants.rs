@@ -9,7 +9,7 @@ use crate::id::*;
 use crate::jobs::runtime_estimate::MAX_USERS;
 use crate::keyspace::user_keys::{self, MAX_KEYS, MAX_TOTAL_BYTES};
 use crate::nodes::fit::MAX_GPUS;
-use crate::nodes::selector::{CLOSED_PARTITION, LACKING, NO_ACCOUNT};
+use crate::nodes::selector::{CLOSED_PARTITION, LACKING, NO_ACCOUNT, OTHER_PARTITION};
 use crate::record::*;
 use crate::state::{Awaited, State};
 
@@ -218,11 +218,11 @@ impl State {
         must(near || !lease.parts.iter().all(stands), "gang_together", || {
             format!("lease {token} is on nodes {:?}, its job requires {:?}", nodes(), shape.and_then(|it| it.topology))
         })?;
-        // A missing prerequisite may have been discovered after the grant, or a partition closed.
+        // A missing prerequisite may have been discovered after the grant, or a partition changed.
         let allows = |part: &&Part| {
             let selector = shape.and_then(|shape| shape.node_selector.as_ref());
             let refusal = selector.zip(self.nodes.get(&part.node)).and_then(|(it, node)| it.refusal(&node.value));
-            refusal.is_none_or(|why| [NO_ACCOUNT, LACKING, CLOSED_PARTITION].contains(&why))
+            refusal.is_none_or(|why| [NO_ACCOUNT, LACKING, CLOSED_PARTITION, OTHER_PARTITION].contains(&why))
         };
         let barred = lease.parts.iter().filter(|part| stands(part)).find(|part| !allows(part));
         must(barred.is_none(), "machine_allowed", || {

@@ -354,6 +354,9 @@ pub fn some_options(state: &State, job: JobId, how: u8, value: u8) -> Command {
         8 => [NewOption::Exclude, NewOption::Nodelist][usize::from(value / 128)](node()),
         9 => NewOption::Devices(some_devices(state, value)),
         10 => NewOption::MailTypes(MailType::ALL.into_iter().skip(usize::from(value % 2)).collect()),
+        11 if value.is_multiple_of(2) && state.is_at_latest_level() => {
+            NewOption::Partitions(vec![format!("p{}", value % 3)])
+        }
         11 => NewOption::MailUser("a".repeat(value.into())),
         _ => NewOption::Retries(u16::from(value % 3)),
     };

@@ -115,6 +115,8 @@ fn submitted_with(mut job: SubmitJob, option: &NewOption) -> SubmitJob {
         RetryOnExit(codes) => spec.retry.on_exit = codes.into(),
         MailTypes(types) => attached.mail.types = types,
         MailUser(addresses) => attached.mail.to = addresses,
+        Partitions(names) => terms.partitions = names,
+        WaitForNodes(waits) => terms.wait_for_nodes = waits,
     }
     spec.shape.node_selector.take_if(|selector| selector.is_empty());
     spec.terms.take_if(|terms| **terms == JobOptions::default());
@@ -142,6 +144,8 @@ fn samples() -> Vec<NewOption> {
     all.extend([Retries(7), Retries(60_000), RetryInitialMs(5), RetryInitialMs(HOUR), RetryMaxMs(HOUR), RetryMaxMs(1)]);
     all.extend([RetryMultMilli(3_000), RetryMultMilli(1), RetryOnExit(vec![3]), RetryOnExit(vec![0])]);
     all.extend([MailTypes(MailType::ALL.into()), MailUser("ada@example.org".into()), MailUser("|sh".into())]);
+    all.extend(["private", "main", "unknown"].map(|name| Partitions(vec![name.into()])));
+    all.extend([Partitions(Vec::new()), WaitForNodes(true)]);
     all
 }
 
@@ -150,7 +154,7 @@ fn an_updated_job_is_accepted_and_stored_like_a_submission_with_that_option() {
     let plain = SubmitJob { tenant: "home".into(), ..job(on_nodes(1).gpus(2)) };
     let (mut limited, mut partitioned) = (plain.clone(), plain.clone());
     limited.spec.limit_ms = HOUR;
-    partitioned.spec.labels.insert("partition".into(), "private".into());
+    partitioned.spec.set_partitions(vec!["private".into()]);
     let originals = [
         submitted_with(limited.clone(), &Reservation("ours".into())),
         submitted_with(limited.clone(), &Devices([("solver".to_owned(), 2)].into())),
@@ -170,7 +174,7 @@ fn an_updated_job_is_accepted_and_stored_like_a_submission_with_that_option() {
         let code = change(&mut updating, id, std::slice::from_ref(&option));
         let wanted = submitting.run(Command::SubmitJob(Box::new(submitted_with(original.clone(), &option))));
         // Outside its tenant, a job in the private partition may break a second rule, and either can be named.
-        let breaks_two = !original.spec.labels.is_empty() && code.is_some() && World::code(&wanted).is_some();
+        let breaks_two = !original.spec.partitions().is_empty() && code.is_some() && World::code(&wanted).is_some();
         assert!(breaks_two || code == World::code(&wanted), "{option:?} on {original:?}: {code:?}, {wanted:?}");
         let job = record(&updating, id);
         if let Some(code) = code {

@@ -1,7 +1,8 @@
-//! Partitions that only some tenants may use.
+//! A job's own partitions, and partitions that only some tenants may use.
 
 use statemachine::command::{ApplySite, Code, SetTenant};
 use statemachine::record::Partition;
+use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, Reply};
 
 use crate::site::*;
@@ -101,7 +102,7 @@ fn a_job_that_names_only_closed_partitions_is_refused() {
     set_partition(&mut site, "main", "", &[]);
     for (names, code) in [("vision", Some(Code::TenantDenied)), ("vision,main", None)] {
         let mut job = job_request("default", gpus(1), 0, &[], 0);
-        job.spec.labels.insert("partition".into(), names.into());
+        job.spec.set_partitions(names.split(',').map(str::to_owned).collect());
         assert_eq!(refusal(&mut site, Command::SubmitJob(job.into())), code);
     }
 }
@@ -118,4 +119,58 @@ fn a_partition_lists_only_tenants_that_exist() {
     assert_eq!(refusal(&mut site, prune(file.clone())), Some(Code::TenantUnknown));
     file.partitions.get_mut("vision").unwrap().tenants = vec!["vision".into()];
     assert_eq!(refusal(&mut site, prune(file)), None);
+}
+
+fn submit_to(site: &mut Site, names: &[&str], shape: Shape) -> JobId {
+    let mut job = job_request("default", shape, 0, &[], 0);
+    job.spec.set_partitions(names.iter().map(|name| (*name).to_owned()).collect());
+    site.submitted(job)
+}
+
+fn partitions_of(site: &Site, job: JobId) -> Vec<String> {
+    site.state.jobs.get(&job).unwrap().value.spec.partitions().to_vec()
+}
+
+#[test]
+fn a_job_runs_only_in_its_partitions_or_else_the_default() {
+    let mut site = site();
+    set_partition(&mut site, "a", "owner", &[]);
+    set_partition(&mut site, "b", "owner!=vision", &[]);
+    set_partition(&mut site, "closed", "", &["vision"]);
+    for (named, stored, has_both_nodes) in [
+        (&[][..], &["a"][..], false),
+        (&["b"], &["b"], false),
+        (&["b", "closed", "b"], &["b"], false),
+        (&["b", "a"], &["b", "a"], true),
+    ] {
+        let gang = submit_to(&mut site, named, on_nodes(2).gpus(1));
+        assert_eq!(partitions_of(&site, gang), stored);
+        assert_eq!(can_start(&site, gang), has_both_nodes, "{named:?}");
+    }
+    let mut job = job_request("default", gpus(1), 0, &[], 0);
+    job.spec.set_partitions(vec!["a".into(), "main".into()]);
+    assert_eq!(refusal(&mut site, Command::SubmitJob(job.into())), Some(Code::NotFound));
+}
+
+#[test]
+fn an_array_follows_its_partition_and_keeps_the_nodes_of_a_removed_one() {
+    let mut site = site();
+    set_partition(&mut site, "a", "nothing", &[]);
+    site.submit_array("default", gpus(8), 2, 0);
+    assert_eq!(site.start().len(), 0);
+    set_partition(&mut site, "a", "owner", &[]);
+    assert_eq!(refusal(&mut site, Command::SetPartition { name: "a".into(), partition: None }), None);
+    assert_eq!(site.start().len(), 1);
+    assert!(site.state.jobs.iter().all(|(_, job)| job.value.spec.partitions() == ["a"]));
+}
+
+#[test]
+fn a_label_selects_no_partition() {
+    let mut site = site();
+    set_partition(&mut site, "vision", "owner=vision", &["vision"]);
+    let mut job = job_request("default", gpus(1), 0, &[], 0);
+    job.spec.labels.insert("partition".into(), "vision".into());
+    let job = site.submitted(job);
+    assert_eq!(site.state.jobs.get(&job).unwrap().value.spec.listed_partitions(), ["main"]);
+    assert!(can_start(&site, job));
 }

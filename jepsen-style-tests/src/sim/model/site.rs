@@ -43,7 +43,8 @@ pub fn commands(setup: &Setup) -> Vec<(u64, Command)> {
     if setup.has(Feature::AccessRules) {
         let rng = &mut Rng::new(setup.seed, 9);
         all.extend(TEAMS[1..].iter().map(|name| (1_400, user_rules(rng, name))));
-        all.extend([(1_400, owned_partition(rng)), (1_400, open_partition(rng))]);
+        // The default comes first, or the owned partition could be it, and then close on the jobs in it.
+        all.extend([(0, default_partition()), (1_400, owned_partition(rng)), (1_400, open_partition(rng))]);
         // The rules change while jobs wait and run.
         for _ in 0..4 {
             let team = rng.pick(&TEAMS[1..]);
@@ -72,17 +73,21 @@ fn owned_partition(rng: &mut Rng) -> Command {
     Command::SetPartition { name: OWNED_PARTITION.to_owned(), partition }
 }
 
-/// A default partition of all nodes, or of the other racks. Neither opens the owned rack.
+fn default_partition() -> Command {
+    let partition = Some(Partition { is_default: true, ..Partition::default() });
+    Command::SetPartition { name: "main".to_owned(), partition }
+}
+
+/// A partition of all nodes, or of the other racks. Neither opens the owned rack.
 fn open_partition(rng: &mut Rng) -> Command {
     let constraint = if rng.chance(500) { String::new() } else { format!("rack!={OWNED_RACK}") };
     let partition = Partition {
         constraint: constraint.parse().unwrap_or_default(),
         default_limit_ms: 3_600_000,
         max_limit_ms: 7_200_000,
-        is_default: true,
         ..Partition::default()
     };
-    Command::SetPartition { name: "main".to_owned(), partition: Some(partition) }
+    Command::SetPartition { name: "open".to_owned(), partition: Some(partition) }
 }
 
 fn new_tenant(rng: &mut Rng, setup: &Setup, name: &str) -> Box<SetTenant> {

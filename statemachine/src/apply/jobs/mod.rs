@@ -14,6 +14,7 @@ pub(super) mod push;
 pub(super) mod ready_dependencies;
 pub(super) mod remove_files;
 pub(super) mod submit;
+pub(super) mod trial;
 pub(super) mod update;
 mod update_options;
 mod update_requirements;

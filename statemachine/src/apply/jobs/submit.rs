@@ -1,7 +1,7 @@
 //! SubmitJob: creates the job and puts it in its queue.
 //!
 //! Refuses TENANT_UNKNOWN, TENANT_DENIED, QUEUE_UNKNOWN, DEPENDENCY_UNKNOWN, DEADLINE_TOO_SOON, QUOTA_PENDING,
-//! PRIORITY_UNKNOWN, PRIORITY_DENIED, RESERVATION_UNKNOWN and RESERVATION_DENIED; NOT_FOUND (a node, a device or a
+//! PRIORITY_UNKNOWN, PRIORITY_DENIED, RESERVATION_UNKNOWN and RESERVATION_DENIED; NOT_FOUND (a node, partition, device or
 //! license); INVALID_SPEC with all wrong fields at once; NEVER_FITS if no node within the limits could hold the job
 //! (whether or not a present one can); STATE_FULL. Emits JobSubmitted and the job's first state.
 
@@ -52,13 +52,13 @@ const PART_BYTES: u32 = 32;
 const MAX_DEVICE_BYTES: u32 = 90;
 const MULTIPLIER_RANGE: std::ops::RangeInclusive<u32> = 1_000..=100_000;
 
-pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>) -> Result<Reply, Rejection> {
+pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, mut submit: Box<SubmitJob>) -> Result<Reply, Rejection> {
     let tenant = tenant::find(state, &submit.tenant)?;
     // Joining a team is no revocation, so it must not end a service that its user deployed while unlisted.
     if !(ctx.starts_instance && state.takes_unlisted_users(tenant)) {
         tenant::check_member(state, ctx.actor, tenant)?;
     }
-    state.check_named_partitions(tenant, &submit.spec)?;
+    state.choose_partitions(tenant, &mut submit.spec)?;
     let queue = find_queue(state, &submit.queue)?;
     check_submission_fields(state, &submit)?;
     state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), interning::GPU_TYPES_RESERVED_FOR_NODES)?;
@@ -77,8 +77,8 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     let tasks = spec.array().map_or(0, |array| u64::from(array.tasks()));
     state.meta.next_job = id.0.saturating_add(1).saturating_add(tasks);
     state.resolve_gpu_types(&mut spec.shape, &submit.gpu_types);
-    if state.has_restricted_partitions() {
-        spec.shape.set_partition_access(state.partition_access(tenant));
+    if state.meta.level >= 7 || state.has_restricted_partitions() {
+        state.record_partition_access(tenant, &mut spec);
     }
     spec.shape.nodes = nodes_for_good(state, &spec);
     if state.is_lacked(ctx.actor) {

@@ -38,7 +38,13 @@ pub(super) fn draft(state: &State, actor: &str, job: &Job, update: &UpdateJob) -
         // The owner of one tenant must not charge a member's job to another.
         tenant::check_member(state, actor, *tenant)?;
         submit::check_pending(state, user, *tenant, Some(job.tenant))?;
-        spec.shape.set_partition_access(state.partition_access(*tenant));
+    }
+    let names_partitions = update.options.iter().any(|option| matches!(option, NewOption::Partitions(_)));
+    if names_partitions {
+        state.choose_partitions(*tenant, spec)?;
+    }
+    if names_partitions || *tenant != job.tenant {
+        state.record_partition_access(*tenant, spec);
     }
     // A new time limit is checked when it is set.
     if update.limit_ms.is_none() && update.limit_change_ms == 0 {
@@ -130,6 +136,8 @@ impl Draft {
             NewOption::RetryOnExit(codes) => retry.on_exit = codes.into(),
             NewOption::MailTypes(types) => attached.mail.types = types,
             NewOption::MailUser(addresses) => attached.mail.to = addresses,
+            NewOption::Partitions(names) => terms.partitions = names,
+            NewOption::WaitForNodes(waits) => terms.wait_for_nodes = waits,
         }
         job.spec.shape.node_selector.take_if(|selector| selector.is_empty());
         job.spec.terms.take_if(|terms| **terms == JobOptions::default());
@@ -180,7 +188,7 @@ impl Draft {
         if self.job.element().is_some() {
             submission.body.attached.iter_mut().for_each(|attached| attached.items.clear());
         }
-        state.check_named_partitions(self.job.tenant, spec)?;
+        state.check_partition_tenants(self.job.tenant, spec)?;
         submit::check_submission_fields(state, &submission)?;
         submit::time_limit(state, spec.limit_ms, spec, self.job.tenant)?;
         if options.iter().any(|option| matches!(option, NewOption::Devices(_))) {

@@ -58,8 +58,10 @@ pub(super) fn validate(
             false => spec.labels.insert(key.clone(), value.clone()),
         };
     }
-    if needs.constraint.is_some() {
-        state.check_named_partitions(job.tenant, spec)?;
+    if state.meta.level >= 7 {
+        spec.disarm_partition_label();
+    } else if needs.constraint.is_some() {
+        state.check_partition_tenants(job.tenant, spec)?;
     }
     if let Some(after) = &needs.after {
         spec.terms.get_or_insert_default().after.clone_from(after);

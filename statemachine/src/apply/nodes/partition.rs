@@ -1,8 +1,8 @@
 //! SetPartition: defines or removes a named set of nodes.
 //!
 //! SetPartition refuses INVALID_SPEC, LIMIT, TENANT_UNKNOWN and NOT_FOUND (there is no such partition to remove). It
-//! changes no key. A job keeps the constraint and the limit with which it was submitted, but who may use which nodes
-//! applies to existing jobs too.
+//! changes no key. A job keeps the time limit with which it was submitted, but the partition's nodes and tenants apply to
+//! existing jobs too.
 
 use crate::apply::cluster::tenant;
 use crate::apply::interning::broken_name_rule;
@@ -16,7 +16,7 @@ const MAX_PARTITIONS: usize = 64;
 pub(crate) fn set(state: &mut State, name: &str, partition: Option<&Partition>) -> Result<Reply, Rejection> {
     let was_restricted = state.has_restricted_partitions();
     store(state, name, partition)?;
-    if was_restricted || state.has_restricted_partitions() {
+    if state.meta.level >= 7 || was_restricted || state.has_restricted_partitions() {
         state.refresh_partition_access();
     }
     DONE

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::selector::Constraint;
 use crate::encoding::extension::Extension;
 
-/// A node constraint and time limits, which clients apply to jobs that they submit to the partition.
+/// A node constraint and time limits, which bind the jobs in the partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Partition {
     /// Empty = all nodes.

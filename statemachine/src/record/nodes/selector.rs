@@ -61,7 +61,7 @@ pub struct Selector {
     /// The job's inputs include tasks of an array, each of which needs a directory of its own.
     #[serde(with = "Extension::<191>")]
     pub task_inputs: bool,
-    /// Filled in by `apply`, from the job's tenant.
+    /// Filled in by `apply`, from the job's tenant and partitions.
     #[serde(with = "Extension::<205>")]
     pub partitions: PartitionAccess,
     /// Only nodes whose agent runs the pinned version of an image that is named by a tag.
@@ -72,13 +72,16 @@ pub struct Selector {
     pub file_versions: bool,
 }
 
-/// The site's partitions as one tenant sees them. Both lists are empty if it may use all of them.
+/// The site's partitions as one job sees them. `denied` and `allowed` are empty if its tenant may use all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartitionAccess {
     /// The nodes of each partition that the tenant may not use, by its name.
     pub denied: BTreeMap<String, Constraint>,
     /// The nodes of the other partitions.
     pub allowed: BTreeSet<Constraint>,
+    /// The nodes of each of the job's own partitions, by its name; empty = all nodes.
+    #[serde(with = "Extension::<264>")]
+    pub own: BTreeMap<String, Constraint>,
 }
 
 /// The memory that a job needs on each GPU. `gpu_memory` has the rules.

@@ -2,13 +2,14 @@
 
 use super::Golden;
 use crate::command::txn::{KeyAccess, Txn};
-use crate::command::{SetPriority, SetTenant};
+use crate::command::{NewOption, SetPriority, SetTenant};
 use crate::nodes::selector::{PartitionAccess, Selector};
 use crate::record::{Partition, Policy, Priority, UserKey};
+use crate::spec::JobOptions;
 
 pub(super) fn partition_access() -> PartitionAccess {
     let denied = [("owned".to_owned(), "owner=vision".parse().unwrap())].into();
-    PartitionAccess { denied, allowed: ["rack=r1".parse().unwrap()].into() }
+    PartitionAccess { denied, allowed: ["rack=r1".parse().unwrap()].into(), ..PartitionAccess::default() }
 }
 
 pub(super) fn records(golden: &mut Golden) {
@@ -34,6 +35,12 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("priority.across_tenants", &Priority { across_tenants: true, ..Priority::default() });
     golden.record("set_priority.across_tenants", &SetPriority { across_tenants: true, ..SetPriority::default() });
     golden.record("selector.partitions", &Selector { partitions: partition_access(), ..Selector::default() });
+    let own = [("short".to_owned(), "h100".parse().unwrap())].into();
+    let partitions = PartitionAccess { own, ..partition_access() };
+    golden.record("selector.own_partitions", &Selector { partitions, ..Selector::default() });
+    golden.record("options.partitions", &JobOptions { partitions: vec!["short".into()], ..JobOptions::default() });
+    golden.record("options.wait_for_nodes", &JobOptions { wait_for_nodes: true, ..JobOptions::default() });
+    golden.record("new_option.level_7", &[NewOption::Partitions(vec!["short".into()]), NewOption::WaitForNodes(true)]);
     golden.record("user_key.owner", &UserKey { owner: Some("ann".into()), ..super::samples::user_key() });
     golden.record("txn.access", &[KeyAccess::Own, KeyAccess::All].map(|access| Txn { access, ..Txn::default() }));
 }

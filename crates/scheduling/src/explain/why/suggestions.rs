@@ -411,7 +411,7 @@ fn other_tenants<'a>(state: &'a State, task: TaskKey, reason: &Reason) -> impl I
     others.take(MAX_TENANTS_TRIED).map(move |(id, tenant)| {
         let other = with_change(state, task, |job| {
             job.tenant = *id;
-            job.spec.shape.set_partition_access(state.partition_access(*id));
+            state.record_partition_access(*id, &mut job.spec);
         });
         Alternative { kind: SuggestionKind::Tenant, ask: format!("--tenant {}", tenant.name), state: other }
     })

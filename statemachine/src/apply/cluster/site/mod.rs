@@ -100,7 +100,8 @@ impl State {
             set_job_defaults(&mut next, defaults).map_err(at(DEFAULTS, ""))?;
         }
         set_partitions_and_licenses(&mut next, &site)?;
-        if self.has_restricted_partitions() || next.has_restricted_partitions() {
+        let moves_jobs = next.meta.level >= 7 && next.meta.partitions != self.meta.partitions;
+        if moves_jobs || self.has_restricted_partitions() || next.has_restricted_partitions() {
             next.refresh_partition_access();
         }
         set_roles(&mut next, actor, &before.roles, change)?;
