@@ -1,11 +1,13 @@
 //! Limits and policies. They are part of the replicated state, so that every replica refuses the same commands.
 
+mod policy;
+pub(crate) mod table;
+mod tenant;
+
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::extension::Extension;
-use crate::id::JobId;
-use crate::record::{CheckpointLimits, GpuSharing, IdlePolicy, UploadLimits};
-use crate::spec::StallLimits;
+pub use policy::{OrderBy, Planning, SetPolicy, StallDefaults};
+pub use tenant::{Policy, SetTenant};
 
 /// Default lease of jobs below feature level 2, in ms; servers put it into the submission.
 pub const LEVEL_1_LEASE_TTL_MS: u64 = 300_000;
@@ -15,121 +17,6 @@ pub const DEFAULT_LEASE_TTL_MS: u64 = 15 * 60_000;
 
 /// A lease without expiry, from level 3 on. As a plain 100 years it needs no special case in agents and shims.
 pub const UNLIMITED_LEASE_TTL_MS: u64 = 36_525 * 24 * 3_600_000;
-
-/// The operators' policy: the planner's order, and what is protected from preemption.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Planning {
-    pub order: OrderBy,
-    /// Waiting tasks per pool of GPUs that get a planned start, at most `MAX_PLANNED_STARTS`; 0 = none.
-    pub reservations: u32,
-    /// A task that was submitted this long ago goes before younger ones of its tenant; 0 = never.
-    pub aged_after_ms: u64,
-    /// Minimum run time of an attempt before it can be preempted.
-    pub min_run_ms: u64,
-    /// How often a job may be preempted for another; 0 = never.
-    pub preemptions: u32,
-    /// How long a claim lasts beyond its victims' grace.
-    pub claim_ms: u64,
-    /// The longest grace period of a preempted attempt; 0 = no cap.
-    #[serde(with = "Extension::<155>")]
-    pub preempt_grace_ms: u64,
-    /// The time slice of a job without a time limit, in GPU time; 0 disables time slicing.
-    pub turn_gpu_ms: u64,
-    /// Minimum run time of an attempt before time slicing may preempt it. Each such preemption adds the same amount.
-    pub turn_run_ms: u64,
-    /// A time-sliced job that has waited this long in total goes first and is exempt from time slicing; 0 = never.
-    pub turn_wait_ms: u64,
-    #[serde(with = "Extension::<118>")]
-    pub idle: IdlePolicy,
-    /// Priority class of jobs that name none; empty = no class.
-    #[serde(with = "Extension::<18>")]
-    pub default_class: String,
-    /// The highest priority that a job may name without a class; absent = any.
-    #[serde(with = "Extension::<20>")]
-    pub max_priority: Option<i32>,
-    /// Default lease of jobs; 0 = [`DEFAULT_LEASE_TTL_MS`].
-    #[serde(with = "Extension::<22>")]
-    pub lease_ms: u64,
-    #[serde(with = "Extension::<139>")]
-    pub stall: StallDefaults,
-    /// The URL to which the leader sends the trace of each job that ends; empty = none.
-    #[serde(with = "Extension::<79>")]
-    pub trace_collector: String,
-    #[serde(with = "Extension::<117>")]
-    pub uploads: UploadLimits,
-    #[serde(with = "Extension::<170>")]
-    pub checkpoints: CheckpointLimits,
-    #[serde(with = "Extension::<130>")]
-    pub gpu_sharing: GpuSharing,
-    /// How long a job's files and output stay after its end; 0 = not set. See `State::files_keep_ms`.
-    #[serde(with = "Extension::<253>")]
-    pub keep_files_ms: u64,
-    /// The longest retention of its own that an agent had before the policy had one; 0 = none.
-    #[serde(with = "Extension::<254>")]
-    pub agents_keep_ms: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum OrderBy {
-    /// Tenants by guarantee and share; within a tenant by priority, then by waiting time over likely run time.
-    Fair,
-    /// By priority, then by submission, regardless of the tenant.
-    Fifo,
-}
-
-impl OrderBy {
-    pub const ALL: [OrderBy; 2] = [OrderBy::Fair, OrderBy::Fifo];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            OrderBy::Fair => "fair",
-            OrderBy::Fifo => "fifo",
-        }
-    }
-}
-
-impl Default for Planning {
-    fn default() -> Self {
-        // One planned start, as in EASY backfilling. After a week, no task should wait for higher priorities any
-        // longer.
-        Self {
-            order: OrderBy::Fair,
-            reservations: 1,
-            aged_after_ms: 7 * 24 * 3_600_000,
-            // The planner ends the attempts that lose least, often those that have just begun. The limit on preemptions
-            // alone keeps a job from being preempted again and again.
-            min_run_ms: 0,
-            preemptions: 3,
-            // A start takes milliseconds, but a leader change in between takes seconds.
-            claim_ms: 60_000,
-            preempt_grace_ms: 0,
-            // In one large job log, nine in ten jobs need less GPU time than this. A run of half an hour makes up for a
-            // start of a minute.
-            turn_gpu_ms: 12_000_000,
-            turn_run_ms: 1_800_000,
-            turn_wait_ms: 64 * 3_600_000,
-            idle: IdlePolicy::default(),
-            default_class: String::new(),
-            max_priority: None,
-            lease_ms: 0,
-            stall: StallDefaults::default(),
-            trace_collector: String::new(),
-            uploads: UploadLimits::default(),
-            checkpoints: CheckpointLimits::default(),
-            gpu_sharing: GpuSharing::default(),
-            keep_files_ms: 0,
-            agents_keep_ms: 0,
-        }
-    }
-}
-
-/// The site's stall limits for jobs that set none.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StallDefaults {
-    pub limits: StallLimits,
-    /// Earlier jobs are exempt from the timeout: their users had no reason to opt out.
-    pub first_job: JobId,
-}
 
 /// Limits and waits that `apply` reads from the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

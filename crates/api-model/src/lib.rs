@@ -5,6 +5,7 @@ pub mod job_name;
 pub mod removal;
 pub mod request;
 pub mod schema;
+pub mod settings;
 pub mod sweep;
 pub mod tasks;
 pub mod view;

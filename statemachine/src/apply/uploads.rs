@@ -179,7 +179,7 @@ impl UploadLimits {
     }
 
     /// The bounds also rule out overflow in this module.
-    pub(super) fn validation_errors(&self) -> Vec<String> {
+    pub(crate) fn validation_errors(&self) -> Vec<String> {
         [
             ("upload_size_mib", self.max_mib, 1, 16_384),
             ("upload_files", self.max_files, 1, 1_000_000),

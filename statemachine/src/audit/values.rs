@@ -1,16 +1,12 @@
 //! Operator settings, named as in `ares policy set` and similar commands. A new object's default values are omitted, so
 //! that adding a field in a later release does not change this release's records.
 
-use std::collections::BTreeMap;
-use std::fmt::Display;
-
-use crate::id::GpuTypeId;
-use crate::record::{Ceiling, IdlePolicy, Policy, Priority, Reservation, ReservationPurpose, Tenant};
-use crate::settings::Planning;
+use crate::record::{Priority, Reservation, ReservationPurpose, Tenant};
+pub(super) use crate::settings::table::Values;
+use crate::settings::table::{Pass, or_none, text_or_none as text};
+use crate::settings::{Planning, SetPolicy, SetTenant};
 use crate::state::State;
-use crate::text::{span, utc};
-
-pub(super) type Values = Vec<(&'static str, String)>;
+use crate::text::utc;
 
 #[derive(Clone, Copy)]
 pub(super) enum Kind {
@@ -36,7 +32,7 @@ impl Kind {
     pub fn values(self, state: &State, name: &str) -> Option<Values> {
         match self {
             Kind::Policy => {
-                Some(policy(&Planning { lease_ms: state.meta.lease_ms(), ..state.meta.settings.planning.clone() }))
+                Some(policy(Planning { lease_ms: state.meta.lease_ms(), ..state.meta.settings.planning.clone() }))
             }
             Kind::Tenant => {
                 let id = state.index.tenant_by_name.get(name)?;
@@ -54,7 +50,7 @@ impl Kind {
     /// The default values of a new object.
     fn defaults(self, state: &State) -> Values {
         match self {
-            Kind::Policy => policy(&Planning::default()),
+            Kind::Policy => policy(Planning::default()),
             Kind::Tenant => tenant(state, &Tenant::default()),
             Kind::Priority => priority(state, &Priority::default()),
             Kind::Reservation | Kind::ChangedReservation => {
@@ -87,143 +83,16 @@ impl Kind {
     }
 }
 
-fn or_none(value: Option<impl Display>) -> String {
-    value.map_or_else(|| "none".to_owned(), |value| value.to_string())
-}
-
-fn text(value: &str) -> String {
-    or_none((!value.is_empty()).then_some(value))
-}
-
-fn idle_policy(policy: &IdlePolicy) -> String {
-    let IdlePolicy { mode, window_ms, grace_ms, threshold_pct, exempt_classes } = policy;
-    let fields = [
-        mode.map(|mode| mode.name().to_owned()),
-        window_ms.map(|ms| format!("window {}", span(ms))),
-        grace_ms.map(|ms| format!("grace {}", span(ms))),
-        threshold_pct.map(|pct| format!("threshold {pct}%")),
-        exempt_classes.as_ref().map(|classes| format!("exempt {}", text(&classes.join(",")))),
-    ];
-    text(&fields.into_iter().flatten().collect::<Vec<_>>().join(" "))
-}
-
-fn policy(planning: &Planning) -> Values {
-    let Planning {
-        order,
-        reservations,
-        aged_after_ms,
-        min_run_ms,
-        preemptions,
-        claim_ms,
-        preempt_grace_ms,
-        turn_gpu_ms,
-        turn_run_ms,
-        turn_wait_ms,
-        idle,
-        default_class,
-        max_priority,
-        lease_ms,
-        stall,
-        trace_collector,
-        uploads,
-        checkpoints,
-        gpu_sharing,
-        keep_files_ms: _,
-        agents_keep_ms: _,
-    } = planning;
-    vec![
-        ("order", order.name().to_owned()),
-        ("reservations", reservations.to_string()),
-        ("aged-after", span(*aged_after_ms)),
-        ("min-run", span(*min_run_ms)),
-        ("preemptions", preemptions.to_string()),
-        ("claim", span(*claim_ms)),
-        ("preempt-grace", span(*preempt_grace_ms)),
-        ("turn-gpu-time", span(*turn_gpu_ms)),
-        ("turn-run", span(*turn_run_ms)),
-        ("idle", idle_policy(idle)),
-        ("turn-wait", span(*turn_wait_ms)),
-        ("default-priority-class", text(default_class)),
-        ("max-priority", or_none(*max_priority)),
-        ("stall-timeout", span(stall.limits.timeout_ms)),
-        ("stall-startup", span(stall.limits.startup_ms)),
-        (
-            "lease",
-            if *lease_ms == crate::settings::UNLIMITED_LEASE_TTL_MS { "unlimited".to_owned() } else { span(*lease_ms) },
-        ),
-        ("trace-collector", text(trace_collector)),
-        ("upload-size", format!("{}MiB", uploads.max_mib)),
-        ("upload-files", uploads.max_files.to_string()),
-        ("upload-quota", format!("{}MiB", uploads.quota_mib)),
-        ("upload-keep", span(uploads.keep_ms)),
-        ("checkpoint-size", format!("{}MiB", checkpoints.max_mib)),
-        ("checkpoint-quota", format!("{}MiB", checkpoints.quota_mib)),
-        ("gpu-sharing", gpu_sharing.name().to_owned()),
-        ("keep-files", span(planning.files_keep_ms())),
-    ]
+fn policy(mut planning: Planning) -> Values {
+    let mut values = Values::new();
+    planning.table(&mut SetPolicy::default(), Pass::Audit(&mut values));
+    values
 }
 
 fn tenant(state: &State, tenant: &Tenant) -> Values {
-    let by_type = |counts: &BTreeMap<GpuTypeId, u32>| {
-        let count = |(id, count): (&GpuTypeId, &u32)| format!("{}:{count}", state.gpu_type_name(*id));
-        text(&counts.iter().map(count).collect::<Vec<_>>().join(","))
-    };
-    let Policy {
-        weight,
-        guaranteed,
-        limit: Ceiling { gpus, by_type: types, cores, mem_mib },
-        may_borrow,
-        default_limit_ms,
-        max_limit_ms,
-        max_pending,
-        idle,
-        max_pending_per_user,
-        budget_gpu_ms,
-        default_class,
-        owners,
-        members,
-        promise,
-        default_for,
-        limit_gpus_per_user,
-        limit_jobs_per_user,
-        direct_members,
-        first_shared_job,
-    } = &tenant.policy;
     let parent = tenant.parent.and_then(|id| state.tenants.get(&id));
-    let mut values = vec![
-        ("parent", or_none(parent.map(|parent| &parent.name))),
-        ("weight", weight.to_string()),
-        ("guarantee", by_type(guaranteed)),
-        ("limit-gpus", or_none(*gpus)),
-        ("limit-types", by_type(types)),
-        ("limit-cores", or_none(*cores)),
-        ("limit-mem", or_none(mem_mib.map(|mib| format!("{mib}MiB")))),
-        ("may-borrow", may_borrow.to_string()),
-        ("default-limit", span(*default_limit_ms)),
-        ("max-limit", span(*max_limit_ms)),
-        ("idle", idle_policy(idle)),
-        ("max-pending", max_pending.to_string()),
-        ("max-pending-per-user", or_none(*max_pending_per_user)),
-        ("default-priority-class", text(default_class)),
-        ("owners", text(&owners.join(","))),
-        ("members", text(&members.join(","))),
-        ("start-within", or_none((promise.within_ms > 0).then(|| span(promise.within_ms)))),
-        ("start-share", or_none((promise.share_ppm > 0).then(|| f64::from(promise.share_ppm) / 10_000.0))),
-    ];
-    if state.meta.level >= 3 {
-        values.push(("budget", or_none(budget_gpu_ms.map(|ms| ms as f64 / 3_600_000.0))));
-    }
-    if state.meta.level >= 5 {
-        values.push(("default-for", text(&default_for.join(","))));
-        values.push(("limit-gpus-per-user", or_none(*limit_gpus_per_user)));
-        values.push(("limit-jobs-per-user", or_none(*limit_jobs_per_user)));
-    }
-    if state.meta.level == 6 {
-        values.push(("direct-members", direct_members.as_ref().map_or("*".to_owned(), |names| text(&names.join(",")))));
-    }
-    if state.meta.level >= 6 {
-        values.push(("members-read", first_shared_job.is_some().to_string()));
-    }
+    let mut values = vec![("parent", or_none(parent.map(|parent| &parent.name)))];
+    tenant.policy.clone().table(state, &mut SetTenant::default(), Pass::Audit(&mut values));
     values
 }
 
@@ -232,7 +101,7 @@ fn priority(state: &State, priority: &Priority) -> Values {
     let tenants: Vec<&str> = tenants.iter().filter_map(|id| state.listed_tenant_name(*id)).collect();
     vec![
         ("value", value.to_string()),
-        ("tenants", text(&tenants.join(","))),
+        ("tenants", text(tenants.join(","))),
         ("preempts", preempts.to_string()),
         ("preemptible", preemptible.to_string()),
         ("across-tenants", across_tenants.to_string()),
@@ -252,8 +121,8 @@ fn reservation(state: &State, window: &Reservation) -> Values {
         ("maintenance", window.is_maintenance().to_string()),
         ("from", utc(window.start_wall_ms)),
         ("to", utc(window.end_wall_ms)),
-        ("tenants", text(&tenants.join(","))),
-        ("users", text(&users.join(","))),
+        ("tenants", text(tenants.join(","))),
+        ("users", text(users.join(","))),
         ("reason", text(&window.reason)),
     ]
 }

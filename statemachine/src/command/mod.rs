@@ -23,14 +23,14 @@ use crate::encoding::extension::Extension;
 use crate::federation::Federate;
 use crate::id::*;
 use crate::record::{
-    Class, Consumption, DeviceLinks, Devices, GpuCause, GpuHealth, GpuSharing, History, IdlePolicyChange, KillStrength,
-    OutCause, Partition, Role, StoredReply, UploadLimits, VerdictKind,
+    Class, Consumption, DeviceLinks, Devices, GpuCause, GpuHealth, History, KillStrength, OutCause, Partition, Role,
+    StoredReply, VerdictKind,
 };
-use crate::settings::OrderBy;
 use txn::{Txn, TxnReply};
 
 pub use crate::record::jobs::submission::{SubmitJob, default_retry};
 pub use crate::record::{PlacementPart, RankExit};
+pub use crate::settings::{SetPolicy, SetTenant};
 pub use capture::{CaptureFiles, CapturePurpose};
 pub use options::{NewOption, SetReservation};
 pub use removal::RemoveFiles;
@@ -465,59 +465,6 @@ pub struct Preempt {
     pub parts: Vec<PlacementPart>,
 }
 
-/// Changes the planner's order and preemption rules; absent fields keep their values.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetPolicy {
-    pub order: Option<OrderBy>,
-    pub reservations: Option<u32>,
-    /// 0 = never.
-    pub aged_after_ms: Option<u64>,
-    pub min_run_ms: Option<u64>,
-    /// 0 = no job is preempted for another one.
-    pub preemptions: Option<u32>,
-    pub claim_ms: Option<u64>,
-    /// 0 = no cap.
-    #[serde(with = "Extension::<156>")]
-    pub preempt_grace_ms: Option<u64>,
-    /// 0 disables time slicing.
-    pub turn_gpu_ms: Option<u64>,
-    pub turn_run_ms: Option<u64>,
-    /// 0 = never.
-    pub turn_wait_ms: Option<u64>,
-    #[serde(with = "Extension::<119>")]
-    pub idle: Option<Box<IdlePolicyChange>>,
-    /// Empty = none.
-    #[serde(with = "Extension::<19>")]
-    pub default_class: Option<String>,
-    /// The inner `None` lifts the limit.
-    #[serde(with = "Extension::<21>")]
-    pub max_priority: Option<Option<i32>>,
-    #[serde(with = "Extension::<23>")]
-    pub lease_ms: Option<u64>,
-    /// 0 = none, as for the next field.
-    #[serde(with = "Extension::<140>")]
-    pub stall_timeout_ms: Option<u64>,
-    #[serde(with = "Extension::<141>")]
-    pub stall_startup_ms: Option<u64>,
-    /// Empty = none.
-    #[serde(with = "Extension::<80>")]
-    pub trace_collector: Option<String>,
-    /// A limit of 0 stays unchanged.
-    #[serde(with = "Extension::<113>")]
-    pub uploads: Option<UploadLimits>,
-    #[serde(with = "Extension::<171>")]
-    pub checkpoint_size_mib: Option<u64>,
-    #[serde(with = "Extension::<172>")]
-    pub checkpoint_quota_mib: Option<u64>,
-    #[serde(with = "Extension::<131>")]
-    pub gpu_sharing: Option<GpuSharing>,
-    #[serde(with = "Extension::<255>")]
-    pub keep_files_ms: Option<u64>,
-    /// Only the leader sets it. It never shortens the recorded one.
-    #[serde(with = "Extension::<256>")]
-    pub agents_keep_ms: Option<u64>,
-}
-
 /// Changes a submitted job's spec; absent fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateJob {
@@ -568,67 +515,6 @@ pub struct NodeOut {
 pub enum ShutOut {
     Node(NodeId),
     Replica { id: u64, key: MachineKey },
-}
-
-/// Creates or changes a tenant; absent fields keep their values, or get their defaults.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetTenant {
-    pub name: String,
-    /// Whether the tenant must be new; otherwise it must exist.
-    pub create: bool,
-    /// Empty = no parent.
-    pub parent: Option<String>,
-    pub weight: Option<u32>,
-    /// GPUs by type slug; replaces the whole map.
-    pub guaranteed: Option<BTreeMap<String, u32>>,
-    pub limit_by_type: Option<BTreeMap<String, u32>>,
-    /// The inner `None` lifts the limit.
-    pub limit_gpus: Option<Option<u32>>,
-    pub limit_cores: Option<Option<u32>>,
-    pub limit_mem_mib: Option<Option<u64>>,
-    pub may_borrow: Option<bool>,
-    /// 0 = none.
-    pub default_limit_ms: Option<u64>,
-    /// 0 = none.
-    pub max_limit_ms: Option<u64>,
-    /// 0 = no limit.
-    pub max_pending: Option<u64>,
-    #[serde(with = "Extension::<121>")]
-    pub idle: Option<Box<IdlePolicyChange>>,
-    /// 0 = no limit.
-    #[serde(with = "Extension::<15>")]
-    pub max_pending_per_user: Option<u64>,
-    /// Empty = the parent's, or the cluster's.
-    #[serde(with = "Extension::<17>")]
-    pub default_class: Option<String>,
-    /// Replaces the whole list; or adds and removes, if each name begins with + or -.
-    #[serde(with = "Extension::<29>")]
-    pub owners: Option<Vec<String>>,
-    /// Replaced or edited like the previous field.
-    #[serde(with = "Extension::<38>")]
-    pub members: Option<Vec<String>>,
-    /// One of `WAIT_BOUNDS_MS`; 0 = no wait objective.
-    #[serde(with = "Extension::<76>")]
-    pub start_within_ms: Option<u64>,
-    #[serde(with = "Extension::<77>")]
-    pub start_share_ppm: Option<u32>,
-    /// `Some(None)` removes the budget.
-    #[serde(with = "Extension::<133>")]
-    pub budget_gpu_ms: Option<Option<u64>>,
-    /// Replaced or edited like `owners`. These users leave the lists of other tenants.
-    #[serde(with = "Extension::<201>")]
-    pub default_for: Option<Vec<String>>,
-    /// The inner `None` lifts the limit, here and in the next field.
-    #[serde(with = "Extension::<202>")]
-    pub limit_gpus_per_user: Option<Option<u32>>,
-    #[serde(with = "Extension::<203>")]
-    pub limit_jobs_per_user: Option<Option<u32>>,
-    /// Refused from level 7. An empty list admits nobody; the inner `None` admits all members.
-    #[serde(with = "Extension::<212>")]
-    pub direct_members: Option<Option<Vec<String>>>,
-    /// Whether its members may read each other's jobs from now on.
-    #[serde(with = "Extension::<226>")]
-    pub members_read: Option<bool>,
 }
 
 /// Creates or replaces a named priority.

@@ -292,6 +292,10 @@ pub const FIELDS: &[Field] = &[
     Field { number: 263, of: "JobOptions", name: "partitions", level: 7 },
     Field { number: 264, of: "PartitionAccess", name: "own", level: 7 },
     Field { number: 265, of: "JobOptions", name: "wait_for_nodes", level: 7 },
+    Field { number: 266, of: "Policy", name: "forbids_pending", level: 7 },
+    Field { number: 267, of: "Policy", name: "forbids_pending_per_user", level: 7 },
+    Field { number: 268, of: "SetTenant", name: "forbids_pending", level: 7 },
+    Field { number: 269, of: "SetTenant", name: "forbids_pending_per_user", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{IdlePolicy, MILLI_PER_GPU, WaitObjective, to_milli};
+use super::{MILLI_PER_GPU, to_milli};
 use crate::encoding::extension::Extension;
 use crate::id::*;
+pub use crate::settings::Policy;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenant {
@@ -29,88 +30,6 @@ pub struct Tenant {
     /// The portion of `used` that released parts have given back. It adds nothing to `usage`.
     #[serde(with = "Extension::<148>")]
     pub returned: Amounts,
-}
-
-/// What operators decide about a tenant.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Policy {
-    /// Weight among the tenants of the same parent, at least 1.
-    pub weight: u32,
-    /// GPUs that the tenant gets before others may borrow them.
-    pub guaranteed: BTreeMap<GpuTypeId, u32>,
-    /// Upper bounds of what the tenant may use.
-    pub limit: Ceiling,
-    /// The tenant may use more than its guarantee while no other tenant needs it.
-    pub may_borrow: bool,
-    /// Time limit of jobs that name none, in ms; 0 = the parent's, or none.
-    pub default_limit_ms: u64,
-    /// Longest time limit of jobs in this tenant and those below it, in ms; also applies to jobs without a limit. 0 =
-    /// none.
-    pub max_limit_ms: u64,
-    /// Waiting jobs, from level 6 with those of its descendants; 0 = no limit.
-    pub max_pending: u64,
-    #[serde(with = "Extension::<120>")]
-    pub idle: IdlePolicy,
-    /// Waiting jobs of one user; 0 = no limit, absent = `quota::DEFAULT_MAX_PENDING_PER_USER`.
-    #[serde(with = "Extension::<14>")]
-    pub max_pending_per_user: Option<u64>,
-    /// Priority class of jobs that name none; empty = the parent's, or the cluster's.
-    #[serde(with = "Extension::<16>")]
-    pub default_class: String,
-    /// People who may change the jobs of this tenant and of those below it, in a secure cluster.
-    #[serde(with = "Extension::<28>")]
-    pub owners: Vec<String>,
-    /// Who may submit to this tenant, beside its owners, in a secure cluster. `vocabulary::members` has the rule.
-    #[serde(with = "Extension::<37>")]
-    pub members: Vec<String>,
-    /// Target wait time for jobs of this tenant and its descendants. It is only measured, and does not affect
-    /// scheduling.
-    #[serde(with = "Extension::<75>")]
-    pub promise: WaitObjective,
-    /// GPU time that this tenant and its descendants may use per calendar month.
-    #[serde(with = "Extension::<132>")]
-    pub budget_gpu_ms: Option<u64>,
-    /// Users whose jobs belong to this tenant if they name none. No user is in the lists of two tenants.
-    #[serde(with = "Extension::<198>")]
-    pub default_for: Vec<String>,
-    /// GPUs that each user may hold in this tenant and its descendants together.
-    #[serde(with = "Extension::<199>")]
-    pub limit_gpus_per_user: Option<u32>,
-    /// Jobs that each user may run there at once.
-    #[serde(with = "Extension::<200>")]
-    pub limit_jobs_per_user: Option<u32>,
-    /// Below level 7: the only members who may submit to this tenant itself; absent = all.
-    #[serde(with = "Extension::<211>")]
-    pub direct_members: Option<Vec<String>>,
-    /// Set while its members may read each other's jobs. Earlier jobs stay private, since their output may hold secrets.
-    #[serde(with = "Extension::<225>")]
-    pub first_shared_job: Option<crate::id::JobId>,
-}
-
-impl Default for Policy {
-    fn default() -> Self {
-        Self {
-            weight: 1,
-            guaranteed: BTreeMap::new(),
-            limit: Ceiling::default(),
-            may_borrow: true,
-            default_limit_ms: 0,
-            max_limit_ms: 0,
-            max_pending: 0,
-            idle: IdlePolicy::default(),
-            max_pending_per_user: None,
-            default_class: String::new(),
-            owners: Vec::new(),
-            members: Vec::new(),
-            promise: WaitObjective::default(),
-            budget_gpu_ms: None,
-            default_for: Vec::new(),
-            limit_gpus_per_user: None,
-            limit_jobs_per_user: None,
-            direct_members: None,
-            first_shared_job: None,
-        }
-    }
 }
 
 impl Policy {

@@ -287,6 +287,14 @@ fn record_encodings_match_the_golden_file() {
     golden.record("tenant.of_owners", &of_users);
     of_users.policy.members = vec!["alice".into()];
     golden.record("tenant.of_members", &of_users);
+    let closed = Policy { forbids_pending: true, forbids_pending_per_user: true, ..Policy::default() };
+    golden.record("policy.forbids_pending", &closed);
+    let close = crate::command::SetTenant {
+        forbids_pending: Some(true),
+        forbids_pending_per_user: Some(true),
+        ..Default::default()
+    };
+    golden.record("set_tenant.forbids_pending", &close);
     let tenants = vec![TenantId(1), TenantId(300)];
     golden.record("priority", &Priority { value: -7, tenants, preempts: true, ..Priority::default() });
     let part = PlacementPart {

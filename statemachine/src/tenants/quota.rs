@@ -181,10 +181,10 @@ impl State {
         live.saturating_sub(self.index.user_loads.get(&(tenant, user)).map_or(0, |load| load.jobs)).into()
     }
 
-    /// Limit on the waiting jobs of one user of this tenant; 0 = no limit.
-    pub fn max_pending_per_user(&self, tenant: &Tenant) -> u64 {
-        let default = if self.meta.level < 2 { 0 } else { DEFAULT_MAX_PENDING_PER_USER };
-        tenant.policy.max_pending_per_user.unwrap_or(default)
+    /// Limit on the waiting jobs of one user of this tenant: its own, or else the built-in one.
+    pub fn max_pending_per_user(&self, tenant: &Tenant) -> Option<u64> {
+        let has_built_in = tenant.policy.max_pending_per_user.is_none() && self.meta.level >= 2;
+        tenant.policy.pending_limit_per_user().or(has_built_in.then_some(DEFAULT_MAX_PENDING_PER_USER))
     }
 
     /// The tenant and those above it, lowest first.

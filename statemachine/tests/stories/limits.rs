@@ -63,6 +63,28 @@ fn update(job: JobId, limit_ms: u64) -> Command {
 // ------------------------------------------------------------------------------------------------------ waiting jobs
 
 #[test]
+fn a_pending_limit_of_zero_refuses_every_job_until_another_limit_replaces_it() {
+    let default = || SetTenant { name: "default".into(), ..SetTenant::default() };
+    let in_all = SetTenant { max_pending: Some(0), ..default() };
+    let per_user = SetTenant { max_pending_per_user: Some(0), ..default() };
+    for (forbid, lift) in [
+        (SetTenant { forbids_pending: Some(true), ..in_all.clone() }, in_all),
+        (SetTenant { forbids_pending_per_user: Some(true), ..per_user.clone() }, per_user),
+    ] {
+        let mut world = World::new();
+        tenant(&mut world, forbid).unwrap();
+        tenant(&mut world, SetTenant { weight: Some(2), ..default() }).unwrap();
+        let site = world.state.site();
+        let exported = statemachine::command::ApplySite { site: site.clone(), ..Default::default() };
+        assert_eq!(world.state.with_site("root", &exported).unwrap().site(), site);
+        assert_eq!(submit(&mut world, "ada", one_gpu()).unwrap_err().0, Code::QuotaPending);
+        // This is also what earlier releases stored for 0.
+        tenant(&mut world, lift).unwrap();
+        submit(&mut world, "ada", one_gpu()).unwrap();
+    }
+}
+
+#[test]
 fn the_pending_job_limit_applies_per_user() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 8));

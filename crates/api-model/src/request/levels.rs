@@ -4,6 +4,8 @@
 use proto::v1;
 use vocabulary::release::LEVEL;
 
+use crate::settings;
+
 /// A field that is new in the latest feature level.
 #[derive(Clone, Copy, Debug)]
 pub struct NewField {
@@ -57,7 +59,23 @@ impl NeedsLevel for v1::UpdateJobRequest {
 
 impl NeedsLevel for v1::SetPolicyRequest {
     fn new_field(&self) -> Option<NewField> {
-        self.keep_files_ms.map(|_| NewField { flag: "--keep-files", key: "keep_files_ms" })
+        settings::new_field(self)
+    }
+}
+
+impl NeedsLevel for v1::SetTenantRequest {
+    fn new_field(&self) -> Option<NewField> {
+        if self.forbids_pending.is_some() {
+            return Some(NewField {
+                flag: "--max-pending 0, which refuses every job unlike none,",
+                key: "max_pending 0",
+            });
+        }
+        if self.forbids_pending_per_user.is_some() {
+            let flag = "--max-pending-per-user 0, which refuses every job unlike none,";
+            return Some(NewField { flag, key: "max_pending_per_user 0" });
+        }
+        settings::new_field(self)
     }
 }
 
@@ -78,6 +96,7 @@ impl NeedsLevel for v1::ApplySiteRequest {
         let site = self.site.as_ref()?;
         let of_policy = site.policy.as_ref().and_then(NeedsLevel::new_field);
         of_policy
+            .or_else(|| site.tenants.iter().find_map(NeedsLevel::new_field))
             .or_else(|| site.priorities.iter().find_map(NeedsLevel::new_field))
             .or_else(|| site.partitions.iter().find_map(NeedsLevel::new_field))
     }
@@ -126,6 +145,7 @@ mod tests {
 
     /// A field that is added to one of these requests stops this test from compiling. Before you list it here, return it
     /// from `new_field`, and have the command, HTTP and Slurm call `require_level_of` before they send the request.
+    /// A test in `raft-node/src/api/admin/settings.rs` tries each field of tenants and the policy.
     #[test]
     #[rustfmt::skip]
     fn each_field_is_known_to_the_previous_release_or_is_gated() {
@@ -169,19 +189,6 @@ mod tests {
             Default::default();
         let v1::Site { policy: _, job_defaults: _, tenants: _, priorities: _, partitions: _, licenses: _, roles: _ } =
             Default::default();
-        let v1::SetTenantRequest {
-            members_read: _, direct_members: _, default_for: _, limit_gpus_per_user: _, limit_jobs_per_user: _, idle: _,
-            budget_gpu_ms: _, max_pending_per_user: _, default_priority_class: _, owners: _, members: _,
-            start_within_ms: _, start_share_ppm: _, request_id: _, name: _, create: _, parent: _, weight: _,
-            guaranteed: _, limit_by_type: _, limit_gpus: _, limit_cores: _, limit_mem_mib: _, may_borrow: _,
-            default_limit_ms: _, max_pending: _, max_limit_ms: _,
-        } = Default::default();
-        let v1::SetPolicyRequest {
-            preempt_grace_ms: _, checkpoint_size_mib: _, checkpoint_quota_mib: _, trace_collector: _, idle: _,
-            gpu_sharing: _, lease_ms: _, stall_timeout_ms: _, stall_startup_ms: _, uploads: _, keep_files_ms: _,
-            default_priority_class: _, max_priority: _, request_id: _, order: _, reservations: _, aged_after_ms: _,
-            min_run_ms: _, preemptions: _, claim_ms: _, turn_gpu_ms: _, turn_run_ms: _, turn_wait_ms: _,
-        } = Default::default();
         let v1::Priority { name: _, value: _, tenants: _, preempts: _, preemptible: _, across_tenants: _ } =
             Default::default();
         let v1::Partition {

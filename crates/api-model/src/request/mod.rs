@@ -31,6 +31,7 @@ pub use job::JobRequest;
 pub use levels::{NeedsLevel, NewField, check_level};
 pub use service::{InstanceRange, ServiceOptions};
 pub use spec::{FIELD_FLAGS, FlagValue, Flags, field_key};
+pub(crate) use values::MAX_DURATION_MS;
 pub use values::{
     Dependency, Items, JobInput, Mount, ParentJob, RankVariables, Warning, format_mount, format_price, is_boolean_word,
     item_line, parse_device, parse_price,

@@ -12,7 +12,7 @@ use super::{job_inputs, pins};
 use crate::schema::request_conventions;
 
 /// Ten years.
-pub(super) const MAX_DURATION_MS: u64 = 315_360_000_000;
+pub(crate) const MAX_DURATION_MS: u64 = 315_360_000_000;
 
 /// A dependency on another job
 #[derive(Clone, Debug, Deserialize, JsonSchema)]

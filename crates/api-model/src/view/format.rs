@@ -76,6 +76,6 @@ pub fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-pub(super) fn non_zero<T: Default + PartialEq>(number: T) -> Option<T> {
+pub(crate) fn non_zero<T: Default + PartialEq>(number: T) -> Option<T> {
     (number != T::default()).then_some(number)
 }

@@ -308,6 +308,8 @@ fn tenant_json_matches_the_golden_file() {
         owners: vec!["carol".into()],
         members: vec!["alice".into()],
         members_read: true,
+        forbids_pending: false,
+        forbids_pending_per_user: false,
         default_for: vec!["alice".into()],
         limit_gpus_per_user: Some(8),
         limit_jobs_per_user: Some(4),

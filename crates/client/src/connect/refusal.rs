@@ -92,38 +92,32 @@ fn with_options(message: &str, option_name: OptionName) -> String {
 fn clause_with_options(clause: &str, option_name: OptionName) -> String {
     // A name that ends with another name stands before it, since they are replaced in turn.
     const OPTIONS: &[(&str, &str)] = &[
-        ("start_within_ms", "--start-within"),
-        ("start_share_ppm", "--start-share"),
-        ("default_limit_ms", "--default-limit"),
-        ("max_limit_ms", "--max-limit"),
-        ("aged_after_ms", "--aged-after"),
-        ("min_run_ms", "--min-run"),
         ("idle_window_ms", "--idle-window"),
         ("idle_grace_ms", "--idle-grace"),
-        ("claim_ms", "--claim"),
-        ("preempt_grace_ms", "--preempt-grace"),
-        ("turn_gpu_ms", "--turn-gpu-time"),
-        ("turn_run_ms", "--turn-run"),
-        ("turn_wait_ms", "--turn-wait"),
-        ("lease_ms", "--lease"),
-        ("upload_keep_ms", "--upload-keep"),
-        ("keep_files_ms", "--keep-files"),
         ("retry.initial_ms", "--retry-initial"),
         ("retry.max_ms", "--retry-max"),
         ("lease_ttl_ms", "--lease-ttl"),
         ("kill_grace_ms", "--kill-grace"),
-        ("stall_timeout_ms", "--stall-timeout"),
-        ("stall_startup_ms", "--stall-startup"),
         ("evict_in_ms", "--evict-after"),
         ("duration_ms", "--duration"),
         ("limit_ms", "--time-limit"),
     ];
-    if !OPTIONS.iter().any(|(field, _)| clause.starts_with(field)) {
+    let mut options =
+        [fields_with_units::<proto::v1::SetTenantRequest>(), fields_with_units::<proto::v1::SetPolicyRequest>()]
+            .concat();
+    options.extend(OPTIONS);
+    if !options.iter().any(|(field, _)| clause.starts_with(field)) {
         return clause.to_owned();
     }
     let named =
-        OPTIONS.iter().fold(clause.to_owned(), |text, (field, option)| text.replace(field, option_name(option)));
+        options.iter().fold(clause.to_owned(), |text, (field, option)| text.replace(field, option_name(option)));
     named.split(' ').map(ms_as_duration).collect::<Vec<_>>().join(" ")
+}
+
+/// The settings whose fields are named after a unit that their flags do not take, each with its flag.
+fn fields_with_units<R: api_model::settings::Settings>() -> Vec<(&'static str, &'static str)> {
+    let fields = R::table().into_iter().map(|setting| (setting.http_name, setting.flag));
+    fields.filter(|(field, _)| field.ends_with("_ms") || field.ends_with("_ppm")).collect()
 }
 
 fn ms_as_duration(word: &str) -> String {

@@ -23,6 +23,19 @@ pub fn with_unit_ms(option: &str, text: &str) -> Result<u64, Failure> {
     Ok(ms)
 }
 
+/// A maximum time, with 0 for `none`. A limit of 0 forbids everywhere else, so it must not lift this one.
+pub fn time_limit_ms(option: &str, text: &str) -> Result<u64, Failure> {
+    if text == "none" {
+        return Ok(0);
+    }
+    if duration_or_none_ms(option, text)? == 0 {
+        return Err(
+            Failure::usage(format!("{option} {text:?} must be greater than zero")).advise("use none for no limit")
+        );
+    }
+    with_unit_ms(option, text)
+}
+
 /// A duration, where `0`, `0s` and the like mean none.
 pub fn duration_or_none_ms(option: &str, text: &str) -> Result<u64, Failure> {
     /// Longer than any option allows.

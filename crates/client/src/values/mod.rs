@@ -12,7 +12,9 @@ use std::collections::HashMap;
 use crate::exit::Failure;
 
 pub use change::change_ms;
-pub use duration::{duration_ms, duration_or_none_ms, lease_ms, of_slurm, optional_ms, stall_timeout_ms, with_unit_ms};
+pub use duration::{
+    duration_ms, duration_or_none_ms, lease_ms, of_slurm, optional_ms, stall_timeout_ms, time_limit_ms, with_unit_ms,
+};
 pub use nodes::{node_names, single_node};
 pub use share::{percent, share_ppm};
 pub use size::{rate_mbps, size_mib, spelled_mib};

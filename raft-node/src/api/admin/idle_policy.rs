@@ -49,3 +49,10 @@ pub(super) fn to_proto(chain: &[&IdlePolicy]) -> v1::IdlePolicy {
         exempt_classes: exempt.to_vec(),
     }
 }
+
+pub(super) fn change_to_proto(change: &IdlePolicyChange) -> v1::IdlePolicyChange {
+    let IdlePolicy { mode, window_ms, grace_ms, threshold_pct, exempt_classes } = change.set.clone();
+    let mode = mode.map(|mode| mode.name().to_owned());
+    let exempt_classes = exempt_classes.map(|names| v1::Names { names });
+    v1::IdlePolicyChange { mode, window_ms, grace_ms, threshold_pct, exempt_classes, reset: change.reset }
+}

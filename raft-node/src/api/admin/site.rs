@@ -1,12 +1,10 @@
 //! Exports and applies the whole configuration.
 
-use std::collections::BTreeMap;
-
 use proto::{Failure, reason, v1};
 use statemachine::State;
 use statemachine::auth::rbac::DEFAULT_ROLE_KEY;
-use statemachine::command::{ApplySite, Command, SetPolicy, SetPriority, SetTenant, Site};
-use statemachine::record::{IdlePolicy, IdlePolicyChange, JobDefaults, Partition, Role};
+use statemachine::command::{ApplySite, Command, SetPriority, SetTenant, Site};
+use statemachine::record::{JobDefaults, Partition, Role};
 use tonic::{Request, Status};
 use vocabulary::Cause;
 use vocabulary::site::{DEFAULTS, PARTITIONS, POLICY, ROLES, TENANTS};
@@ -15,7 +13,7 @@ use super::change_log::Author;
 use super::{exceeding_jobs, settings};
 use crate::api::jobs::site_defaults;
 use crate::api::security::users;
-use crate::api::{Api, errors, requests, uploads};
+use crate::api::{Api, errors, requests};
 
 pub(super) async fn apply(api: &Api, request: Request<v1::ApplySiteRequest>) -> Result<v1::ApplySiteReply, Status> {
     let author = Author::from_request(&request);
@@ -41,6 +39,7 @@ pub(super) async fn apply(api: &Api, request: Request<v1::ApplySiteRequest>) -> 
     }
     let (before, after) = (state.site(), next.site());
     check_no_readmission(&before, &after)?;
+    check_no_lockout(&before, &after)?;
     let command = Command::ApplySite(Box::new(change));
     if before != after && dry_run {
         api.replica.proposer().check(command).map_err(|error| errors::not_proposed(api, error))?;
@@ -71,6 +70,21 @@ fn check_no_readmission(before: &Site, after: &Site) -> Result<(), Status> {
                 role.name()
             );
             return Err(errors::with_cause(reason::CONFLICT, cause, &detail));
+        }
+    }
+    Ok(())
+}
+
+/// Earlier releases exported a lifted `max-pending-per-user` as 0, which now forbids. Such a file must not close the tenant.
+fn check_no_lockout(before: &Site, after: &Site) -> Result<(), Status> {
+    let was_lifted = |set: &SetTenant| set.max_pending_per_user == Some(0) && set.forbids_pending_per_user.is_none();
+    for set in &after.tenants {
+        let is_closed_by_it = set.forbids_pending_per_user.is_some() && set.forbids_pending.is_none();
+        if is_closed_by_it && before.tenants.iter().any(|old| old.name == set.name && was_lifted(old)) {
+            let cause = Cause::InvalidSiteObject { section: TENANTS.to_owned(), name: set.name.clone() };
+            let detail = "max-pending-per-user = 0 would refuse every job, but in a file from 0.6.0 it meant no limit. \
+                          Write \"none\" to keep that, or max-pending = 0 to refuse all jobs";
+            return Err(errors::with_cause(reason::CONFLICT, cause, detail));
         }
     }
     Ok(())
@@ -110,85 +124,14 @@ fn from_proto(site: v1::Site) -> Result<Site, Status> {
 pub(super) fn to_proto(site: Site) -> v1::Site {
     let Site { policy, job_defaults, tenants, priorities, partitions, licenses, roles } = site;
     v1::Site {
-        policy: policy.map(policy_to_proto),
+        policy: policy.map(settings::policy_to_proto),
         job_defaults: job_defaults.map(|JobDefaults { flags, spec }| v1::JobDefaults { flags, spec: spec.into() }),
-        tenants: tenants.into_iter().map(tenant_to_proto).collect(),
+        tenants: tenants.into_iter().map(settings::tenant_to_proto).collect(),
         priorities: priorities.into_iter().map(priority_to_proto).collect(),
         partitions: partitions.into_iter().map(partition_to_proto).collect(),
         licenses: licenses.into_iter().collect(),
         roles: roles.into_iter().map(|(name, role)| (name, role.name().to_owned())).collect(),
     }
-}
-
-fn policy_to_proto(set: SetPolicy) -> v1::SetPolicyRequest {
-    v1::SetPolicyRequest {
-        request_id: Default::default(),
-        order: set.order.map(|order| order.name().to_owned()),
-        reservations: set.reservations,
-        aged_after_ms: set.aged_after_ms,
-        min_run_ms: set.min_run_ms,
-        preemptions: set.preemptions,
-        claim_ms: set.claim_ms,
-        preempt_grace_ms: set.preempt_grace_ms,
-        turn_gpu_ms: set.turn_gpu_ms,
-        turn_run_ms: set.turn_run_ms,
-        turn_wait_ms: set.turn_wait_ms,
-        lease_ms: set.lease_ms,
-        stall_timeout_ms: set.stall_timeout_ms,
-        stall_startup_ms: set.stall_startup_ms,
-        trace_collector: set.trace_collector,
-        idle: set.idle.as_deref().map(idle_to_proto),
-        gpu_sharing: set.gpu_sharing.map(|sharing| sharing.name().to_owned()),
-        default_priority_class: set.default_class,
-        max_priority: set.max_priority.map(|max| max.unwrap_or(i32::MAX)),
-        uploads: set.uploads.map(uploads::limits_to_proto),
-        checkpoint_size_mib: set.checkpoint_size_mib,
-        checkpoint_quota_mib: set.checkpoint_quota_mib,
-        keep_files_ms: set.keep_files_ms,
-    }
-}
-
-fn tenant_to_proto(set: SetTenant) -> v1::SetTenantRequest {
-    let counts = |counts: BTreeMap<String, u32>| v1::TypeCounts { counts: counts.into_iter().collect() };
-    let bound = |value: Option<u32>| v1::Bound { value: value.map(u64::from) };
-    v1::SetTenantRequest {
-        request_id: Default::default(),
-        name: set.name,
-        create: set.create,
-        parent: set.parent,
-        weight: set.weight,
-        may_borrow: set.may_borrow,
-        default_limit_ms: set.default_limit_ms,
-        max_limit_ms: set.max_limit_ms,
-        max_pending: set.max_pending,
-        max_pending_per_user: set.max_pending_per_user,
-        start_within_ms: set.start_within_ms,
-        start_share_ppm: set.start_share_ppm,
-        guaranteed: set.guaranteed.map(counts),
-        limit_by_type: set.limit_by_type.map(counts),
-        limit_gpus: set.limit_gpus.map(bound),
-        limit_cores: set.limit_cores.map(bound),
-        limit_mem_mib: set.limit_mem_mib.map(|value| v1::Bound { value }),
-        budget_gpu_ms: set.budget_gpu_ms.map(|value| v1::Bound { value }),
-        idle: set.idle.as_deref().map(idle_to_proto),
-        default_priority_class: set.default_class,
-        owners: set.owners.map(|names| v1::Names { names }),
-        members: set.members.map(|names| v1::Names { names }),
-        default_for: set.default_for.map(|names| v1::Names { names }),
-        limit_gpus_per_user: set.limit_gpus_per_user.map(bound),
-        limit_jobs_per_user: set.limit_jobs_per_user.map(bound),
-        members_read: set.members_read,
-        direct_members: set
-            .direct_members
-            .map(|list| v1::OptionalNames { list: list.map(|names| v1::Names { names }) }),
-    }
-}
-
-fn idle_to_proto(change: &IdlePolicyChange) -> v1::IdlePolicyChange {
-    let IdlePolicy { mode, window_ms, grace_ms, threshold_pct, exempt_classes } = change.set.clone();
-    let mode = mode.map(|mode| mode.name().to_owned());
-    let exempt_classes = exempt_classes.map(|names| v1::Names { names });
-    v1::IdlePolicyChange { mode, window_ms, grace_ms, threshold_pct, exempt_classes, reset: change.reset }
 }
 
 fn priority_to_proto(class: SetPriority) -> v1::Priority {

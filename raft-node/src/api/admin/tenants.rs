@@ -12,11 +12,11 @@ use statemachine::{GpuTypeId, RequestId, State, TenantId};
 use tonic::{Request, Response, Status};
 
 use super::change_log::Author;
-use super::settings::{check_wildcard, partition, set_policy, set_priority, set_tenant};
-use super::{exceeding_jobs, idle_policy, site};
+use super::settings::{check_wildcard, partition, policy_reply, set_policy, set_priority, set_tenant, tenant_reply};
+use super::{exceeding_jobs, site};
+use crate::api::Api;
 use crate::api::jobs::view;
 use crate::api::requests::request_id;
-use crate::api::{Api, uploads};
 
 #[tonic::async_trait]
 impl v1::tenants_server::Tenants for Api {
@@ -96,34 +96,7 @@ impl v1::tenants_server::Tenants for Api {
 
     async fn get_policy(&self, request: Request<v1::GetPolicyRequest>) -> Result<Response<v1::Policy>, Status> {
         let state = self.read(request.get_ref().read).await?;
-        let keep_files_ms = crate::files::retention::cluster_keep_ms(&state);
-        let meta = state.meta;
-        let lease_ms = meta.lease_ms();
-        let planning = meta.settings.planning;
-        Ok(Response::new(v1::Policy {
-            order: planning.order.name().to_owned(),
-            reservations: planning.reservations,
-            aged_after_ms: planning.aged_after_ms,
-            min_run_ms: planning.min_run_ms,
-            preemptions: planning.preemptions,
-            claim_ms: planning.claim_ms,
-            preempt_grace_ms: planning.preempt_grace_ms,
-            checkpoint_size_mib: Some(planning.checkpoints.max_mib),
-            checkpoint_quota_mib: Some(planning.checkpoints.quota_mib),
-            keep_files_ms,
-            turn_gpu_ms: planning.turn_gpu_ms,
-            turn_run_ms: planning.turn_run_ms,
-            turn_wait_ms: planning.turn_wait_ms,
-            idle: Some(idle_policy::to_proto(&[&planning.idle])),
-            default_priority_class: planning.default_class,
-            max_priority: planning.max_priority,
-            stall_timeout_ms: planning.stall.limits.timeout_ms,
-            stall_startup_ms: planning.stall.limits.startup_ms,
-            gpu_sharing: planning.gpu_sharing.name().to_owned(),
-            trace_collector: planning.trace_collector,
-            uploads: Some(uploads::limits_to_proto(planning.uploads)),
-            lease_ms,
-        }))
+        Ok(Response::new(policy_reply(&state)))
     }
 
     async fn set_license(
@@ -257,17 +230,8 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Optio
     let by_type = |counts: &BTreeMap<GpuTypeId, u32>| -> HashMap<String, u32> {
         counts.iter().map(|(gpu_type, count)| (view::gpu_type_name(state, *gpu_type), *count)).collect()
     };
-    let policy = &tenant.policy;
     v1::Tenant {
-        name: tenant.name.clone(),
-        parent: tenant.parent.and_then(|id| state.tenants.get(&id)).map(|up| up.name.clone()).unwrap_or_default(),
         depth,
-        weight: policy.weight,
-        guaranteed: by_type(&policy.guaranteed),
-        limit_by_type: by_type(&policy.limit.by_type),
-        limit_gpus: policy.limit.gpus,
-        limit_cores: policy.limit.cores,
-        limit_mem_mib: policy.limit.mem_mib,
         budget: balance.map(|balance| v1::Budget {
             month: balance.month.text(),
             budget_gpu_ms: balance.budget_ms,
@@ -275,21 +239,6 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Optio
             committed_gpu_ms: balance.committed_ms,
             balance_gpu_ms: balance.available_ms(),
         }),
-        may_borrow: policy.may_borrow,
-        default_limit_ms: policy.default_limit_ms,
-        max_limit_ms: policy.max_limit_ms,
-        max_pending: policy.max_pending,
-        idle: Some(idle_policy::to_proto(&state.idle_policies(tenant))),
-        max_pending_per_user: state.max_pending_per_user(tenant),
-        default_priority_class: policy.default_class.clone(),
-        owners: policy.owners.clone(),
-        members: policy.members.clone(),
-        members_read: policy.first_shared_job.is_some(),
-        default_for: policy.default_for.clone(),
-        limit_gpus_per_user: policy.limit_gpus_per_user,
-        limit_jobs_per_user: policy.limit_jobs_per_user,
-        start_within_ms: policy.promise.within_ms,
-        start_share_ppm: policy.promise.share_ppm,
         used_gpus: by_type(&tenant.used.gpu_milli.iter().map(|(of, milli)| (*of, milli.div_ceil(1_000))).collect()),
         used_gpu_milli: by_type(&tenant.used.gpu_milli).into_iter().map(|(name, milli)| (name, milli.into())).collect(),
         used_cores: tenant.used.cores,
@@ -301,5 +250,6 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Optio
         fair_ppm: share.fair_ppm,
         used_ppm: share.used_ppm,
         owed_gpu_ms: share.owed_gpu_ms,
+        ..tenant_reply(state, tenant)
     }
 }

@@ -16,6 +16,7 @@ use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply, SetPriority, SetTenant};
 use crate::id::*;
 use crate::record::*;
+use crate::settings::table::Pass;
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::{HOUR_MS, State};
 use crate::tenants::members_at_level_6;
@@ -447,22 +448,8 @@ fn changed(
     if let Some(limit) = &set.limit_by_type {
         policy.limit.by_type = by_type(limit);
     }
-    policy.limit.gpus = set.limit_gpus.unwrap_or(policy.limit.gpus);
-    policy.limit.cores = set.limit_cores.unwrap_or(policy.limit.cores);
-    policy.limit.mem_mib = set.limit_mem_mib.unwrap_or(policy.limit.mem_mib);
+    policy.table(state, &mut set.clone(), Pass::Store);
     policy.idle = policy.idle.updated(set.idle.as_deref());
-    policy.budget_gpu_ms = set.budget_gpu_ms.unwrap_or(policy.budget_gpu_ms);
-    policy.limit_gpus_per_user = set.limit_gpus_per_user.unwrap_or(policy.limit_gpus_per_user);
-    policy.limit_jobs_per_user = set.limit_jobs_per_user.unwrap_or(policy.limit_jobs_per_user);
-    policy.weight = set.weight.unwrap_or(policy.weight);
-    policy.may_borrow = set.may_borrow.unwrap_or(policy.may_borrow);
-    policy.default_limit_ms = set.default_limit_ms.unwrap_or(policy.default_limit_ms);
-    policy.max_limit_ms = set.max_limit_ms.unwrap_or(policy.max_limit_ms);
-    policy.max_pending = set.max_pending.unwrap_or(policy.max_pending);
-    policy.max_pending_per_user = set.max_pending_per_user.or(policy.max_pending_per_user);
-    if let Some(class) = &set.default_class {
-        policy.default_class = class.clone();
-    }
     policy.owners = owners.unwrap_or(policy.owners);
     policy.members = members.unwrap_or(policy.members);
     if let Some(is_on) = set.members_read {

@@ -207,11 +207,11 @@ pub(super) fn check_pending(
     for (id, above) in state.tenant_chain(tenant).take_while(|(id, _)| covers_subtrees || *id == tenant) {
         let counted = || if covers_subtrees { state.subtree(id) } else { vec![id] };
         let is_counted = former.is_some_and(|former| state.is_within(former, id));
-        if above.policy.max_pending > 0 && !is_counted {
+        if above.policy.pending_limit().is_some() && !is_counted {
             check_pending_in(state, above, &counted())?;
         }
-        match above.policy.max_pending_per_user {
-            Some(limit) if limit == 0 || is_counted => {}
+        match above.policy.pending_limit_per_user() {
+            Some(_) if is_counted => {}
             Some(_) => check_pending_of(state, user, above, &counted())?,
             // The built-in limit guards the table of jobs, and counts only the tenant's own.
             None if id == tenant => check_pending_of(state, user, above, &[id])?,
@@ -225,7 +225,7 @@ pub(super) fn check_pending(
 fn check_pending_in(state: &State, tenant: &Tenant, counted: &[TenantId]) -> Result<(), Rejection> {
     let records = counted.iter().filter_map(|id| state.tenants.get(id));
     let pending: u64 = records.map(|it| it.live_jobs.saturating_sub(it.leases)).sum();
-    let limit = tenant.policy.max_pending;
+    let limit = tenant.policy.pending_limit().unwrap_or(u64::MAX);
     if pending < limit {
         return Ok(());
     }
@@ -235,8 +235,8 @@ fn check_pending_in(state: &State, tenant: &Tenant, counted: &[TenantId]) -> Res
 
 /// Without this limit one user's loop could fill the table of jobs for all.
 fn check_pending_of(state: &State, user: &str, tenant: &Tenant, counted: &[TenantId]) -> Result<(), Rejection> {
-    let limit = state.max_pending_per_user(tenant);
-    if limit == 0 || matches!(counted, [_] if tenant.live_jobs < limit) {
+    let Some(limit) = state.max_pending_per_user(tenant) else { return Ok(()) };
+    if matches!(counted, [_] if tenant.live_jobs < limit) {
         return Ok(());
     }
     let user_id = state.index.user_by_name.get(user);

@@ -8,6 +8,7 @@ pub mod partition;
 pub mod policy;
 pub mod priority;
 pub mod reservation;
+pub(crate) mod settings;
 pub mod tenant;
 mod tenant_warnings;
 pub(super) mod warnings;

@@ -17,7 +17,7 @@ use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::output::humanize::{counted, limited};
 use crate::output::{self, Format, Row};
-use crate::values::{duration_or_none_ms, listed, with_unit_ms};
+use crate::values::{duration_or_none_ms, listed, time_limit_ms, with_unit_ms};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -94,7 +94,7 @@ fn limit_ms(option: &str, text: Option<&str>) -> Result<Option<u64>, Failure> {
 /// The partition with the given settings, and the fields that are not given.
 pub(crate) fn request(args: SetArgs) -> Result<(v1::Partition, OmittedFields), Failure> {
     let default_limit_ms = limit_ms("--default-limit", args.default_limit.as_deref())?;
-    let max_limit_ms = limit_ms("--max-limit", args.max_limit.as_deref())?;
+    let max_limit_ms = args.max_limit.map(|text| time_limit_ms("--max-limit", &text)).transpose()?;
     let mut omitted = OmittedFields::default();
     let partition = v1::Partition {
         name: args.partition,

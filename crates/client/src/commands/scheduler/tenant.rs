@@ -9,16 +9,18 @@ use serde_json::json;
 use vocabulary::text::memory;
 
 use super::exceeding_jobs;
-use super::idle_policy::{self, IdleArgs};
+use super::idle_policy;
+use super::settings::SettingArgs;
 use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::output::humanize::counted;
 use crate::output::{self, Format, Row};
-use crate::values::{self, listed, share_ppm, size_mib, with_unit_ms};
+use crate::values;
 
 pub const NO_DIRECT_MEMBERS: &str =
     "members now admits users to this tenant alone: list its direct members there, and the others in its subtenants";
@@ -58,78 +60,8 @@ enum Verb {
 pub(crate) struct Set {
     /// Tenant name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     tenant: String,
-    /// Parent tenant; "" for a top-level tenant
-    #[arg(long, value_name = "TENANT")]
-    parent: Option<String>,
-    /// Fair-share weight, relative to tenants with the same parent [default: 1]
-    #[arg(long, value_name = "N")]
-    weight: Option<u32>,
-    /// GPUs guaranteed to the tenant, by type, such as h100:8,a100:4; "" for none
-    #[arg(long, value_name = "TYPE:N")]
-    guarantee: Option<String>,
-    /// Maximum GPUs in use, by type; "" for no limit
-    #[arg(long, value_name = "TYPE:N")]
-    limit_types: Option<String>,
-    /// Maximum GPUs in use across all types, or `none`
-    #[arg(long, value_name = "N")]
-    limit_gpus: Option<String>,
-    /// Maximum CPU cores in use, or `none`
-    #[arg(long, value_name = "N")]
-    limit_cores: Option<String>,
-    /// Maximum memory in use, such as 4TiB, or `none`
-    #[arg(long, value_name = "SIZE")]
-    limit_mem: Option<String>,
-    /// Maximum GPUs that each user holds in the tenant and its subtenants, or `none`
-    #[arg(long, value_name = "N")]
-    limit_gpus_per_user: Option<String>,
-    /// Maximum running jobs of each user in the tenant and its subtenants, or `none`
-    #[arg(long, value_name = "N")]
-    limit_jobs_per_user: Option<String>,
-    /// GPU hours that the tenant and its subtenants can use per calendar month (UTC), or `none`. GPU jobs then need a
-    /// time limit that fits the balance
-    #[arg(long, value_name = "GPU_HOURS")]
-    budget: Option<String>,
-    /// Allow the tenant to exceed its guarantee while no other tenant needs the GPUs [default: true]
-    #[arg(long, value_name = "true|false")]
-    may_borrow: Option<bool>,
-    /// Time limit for jobs that do not set one, or `none`
-    #[arg(long, value_name = "TIME")]
-    default_limit: Option<String>,
-    /// Maximum time limit for jobs of the tenant and its subtenants, or `none`; also applied to jobs without a limit
-    #[arg(long, value_name = "TIME")]
-    max_limit: Option<String>,
-    /// Maximum number of pending jobs in the tenant and its subtenants; 0 for no limit
-    #[arg(long, value_name = "N")]
-    max_pending: Option<u64>,
-    /// Maximum number of pending jobs of each user in the tenant and its subtenants; 0 for no limit [default: 100000]
-    #[arg(long, value_name = "N")]
-    max_pending_per_user: Option<u64>,
-    /// Priority class for jobs that do not set one; "" inherits it from the parent or from `ares policy`
-    #[arg(long, value_name = "NAME")]
-    default_priority_class: Option<String>,
     #[command(flatten)]
-    idle: IdleArgs,
-    /// Users who can manage the jobs of the tenant and its subtenants, in a secure cluster; +NAME adds one, -NAME
-    /// removes one, "" clears the list
-    #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
-    owners: Option<String>,
-    /// Users who can submit to this tenant, in a secure cluster; +NAME adds one, -NAME removes one, "*" admits all, and
-    /// @unlisted those whom no tenant names [default: nobody]
-    #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
-    members: Option<String>,
-    /// Let the listed members read each other's jobs, output and files, for jobs submitted from now on [default: false]
-    #[arg(long, value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
-    members_read: Option<bool>,
-    /// Users whose jobs belong to this tenant if they name none; +NAME adds one, -NAME removes one, "" clears the list
-    #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
-    default_for: Option<String>,
-    /// Target wait time for the tenant's jobs: one of 10s 30s 1m 2m 5m 10m 15m 30m 1h 2h 4h 8h 12h 1d 2d 3d 7d, or
-    /// `none`. `ares report waits` shows whether it is met
-    #[arg(long, value_name = "TIME")]
-    start_within: Option<String>,
-    /// Percentage of jobs that should meet the --start-within target [default: 95]
-    #[arg(long, value_name = "PERCENT")]
-    start_share: Option<String>,
+    settings: SettingArgs<v1::SetTenantRequest>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -170,6 +102,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     let lists = [&request.owners, &request.members, &request.default_for];
     let has_people = lists.iter().any(|list| list.is_some());
     let whose = runtime()?.block_on(async {
+        require_level_of(&client, &request).await?;
         let reply = with_warnings(&client, async { client.set_tenant(request).await.map_err(by_options) }).await?;
         exceeding_jobs::warn(&reply.exceeding);
         if !has_people {
@@ -201,84 +134,7 @@ fn people(names: &[String], none: &str) -> String {
 }
 
 pub(crate) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
-    let types = |option: &str, text: Option<String>| {
-        text.map(|text| Ok::<_, Failure>(v1::TypeCounts { counts: counts(option, &text)? })).transpose()
-    };
-    let count =
-        |option: &str, text: Option<String>| text.map(|text| bound(&text, |text| number(option, text))).transpose();
-    let limit_mem = set.limit_mem.map(|text| bound(&text, |text| size_mib("--limit-mem", text))).transpose()?;
-    let limit_ms = |option: &str, text: Option<&str>| match text {
-        None => Ok::<_, Failure>(None),
-        Some("none" | "0") => Ok(Some(0)),
-        Some(text) => with_unit_ms(option, text).map(Some),
-    };
-    let default_limit_ms = limit_ms("--default-limit", set.default_limit.as_deref())?;
-    let max_limit_ms = limit_ms("--max-limit", set.max_limit.as_deref())?;
-    Ok(v1::SetTenantRequest {
-        request_id: proto::request_id(),
-        name: set.tenant,
-        create,
-        parent: set.parent,
-        weight: set.weight,
-        guaranteed: types("--guarantee", set.guarantee)?,
-        limit_by_type: types("--limit-types", set.limit_types)?,
-        limit_gpus: count("--limit-gpus", set.limit_gpus)?,
-        limit_cores: count("--limit-cores", set.limit_cores)?,
-        limit_gpus_per_user: count("--limit-gpus-per-user", set.limit_gpus_per_user)?,
-        limit_jobs_per_user: count("--limit-jobs-per-user", set.limit_jobs_per_user)?,
-        limit_mem_mib: limit_mem,
-        budget_gpu_ms: set.budget.map(|text| bound(&text, budget_gpu_ms)).transpose()?,
-        may_borrow: set.may_borrow,
-        default_limit_ms,
-        max_limit_ms,
-        max_pending: set.max_pending,
-        max_pending_per_user: set.max_pending_per_user,
-        idle: set.idle.into_change()?,
-        default_priority_class: set.default_priority_class,
-        owners: set.owners.map(|names| v1::Names { names: listed(&names) }),
-        members: set.members.map(|names| v1::Names { names: listed(&names) }),
-        members_read: set.members_read,
-        direct_members: None,
-        default_for: set.default_for.map(|names| v1::Names { names: listed(&names) }),
-        start_within_ms: limit_ms("--start-within", set.start_within.as_deref())?,
-        start_share_ppm: set.start_share.map(|text| share_ppm("--start-share", &text)).transpose()?,
-    })
-}
-
-/// `none` removes a limit.
-fn bound(text: &str, read: impl Fn(&str) -> Result<u64, Failure>) -> Result<v1::Bound, Failure> {
-    let value = if text == "none" { None } else { Some(read(text)?) };
-    Ok(v1::Bound { value })
-}
-
-/// `5000`, `0.5`, `5000h`.
-fn budget_gpu_ms(text: &str) -> Result<u64, Failure> {
-    match text.strip_suffix('h').unwrap_or(text).parse::<f64>() {
-        Ok(hours) if hours.is_finite() && hours >= 0.0 => Ok((hours * 3_600_000.0).round() as u64),
-        _ => Err(Failure::usage(format!("invalid --budget {text:?}"))
-            .advise("use a number of GPU hours, such as 5000, or none")),
-    }
-}
-
-fn number(option: &str, text: &str) -> Result<u64, Failure> {
-    text.parse()
-        .map_err(|_| Failure::usage(format!("{option} {text:?} is not a number")).advise("use a number, or none"))
-}
-
-/// `h100:8,a100:4`.
-fn counts(option: &str, text: &str) -> Result<HashMap<String, u32>, Failure> {
-    let pairs = text.split(',').filter(|pair| !pair.is_empty());
-    let one = |pair: &str| {
-        let (slug, count) = pair.split_once(':')?;
-        Some((slug.to_owned(), count.parse().ok()?)).filter(|_| !slug.is_empty())
-    };
-    pairs
-        .map(|pair| {
-            one(pair).ok_or_else(|| {
-                Failure::usage(format!("{option} {pair:?} is not TYPE:COUNT")).advise("for example, h100:8,a100:4")
-            })
-        })
-        .collect()
+    Ok(v1::SetTenantRequest { request_id: proto::request_id(), name: set.tenant, create, ..set.settings.to_request()? })
 }
 
 /// Whether an empty access list admits nobody in this cluster.
@@ -321,8 +177,9 @@ fn show(name: &str, global: &Global) -> Outcome {
         Format::Table => {
             let limit_of = |ms: u64| if ms == 0 { "none".to_owned() } else { age(ms) };
             let limit = format!("{}, at most {}", limit_of(tenant.default_limit_ms), limit_of(tenant.max_limit_ms));
-            let most = |jobs: u64| if jobs == 0 { "no limit".to_owned() } else { jobs.to_string() };
-            let pending = format!("{}; {} per user", most(tenant.max_pending), most(tenant.max_pending_per_user));
+            let most = |jobs: Option<u64>| jobs.map_or("no limit".to_owned(), |jobs| jobs.to_string());
+            let view::Tenant { max_pending, max_pending_per_user, .. } = view::Tenant::new(tenant);
+            let pending = format!("{}; {} per user", most(max_pending), most(max_pending_per_user));
             let class = match tenant.default_priority_class.as_str() {
                 "" => "inherited from its parent or ares policy",
                 class => class,
@@ -413,19 +270,4 @@ pub(crate) fn hours(gpu_ms: u64) -> String {
 
 pub(crate) fn owed(tenant: &v1::Tenant) -> String {
     format!("{:+.2}", tenant.owed_gpu_ms as f64 / 3_600_000.0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn gpu_counts_by_type_are_parsed_and_formatted() {
-        let read = counts("--guarantee", "h100:8,a100:4").map_err(|failure| failure.message);
-        assert_eq!(read.as_ref().map(by_type), Ok("4 a100, 8 h100".to_owned()));
-        assert!(counts("--guarantee", "").is_ok_and(|counts| counts.is_empty()));
-        for text in ["h100", "h100:", ":4", "h100:x"] {
-            assert!(counts("--guarantee", text).is_err(), "{text}");
-        }
-    }
 }

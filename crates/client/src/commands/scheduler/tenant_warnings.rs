@@ -22,6 +22,11 @@ pub(super) fn collect(site: &v1::Site, nodes: &[v1::Node], is_closed_by_default:
         if tenant.may_borrow == Some(false) && types.iter().all(|slug| tree.guaranteed(tenant, slug) == 0) {
             warnings.push(format!("Tenant {} has no guarantee and may not borrow, so it gets no GPU.", tenant.name));
         }
+        if tenant.forbids_pending == Some(true) || tenant.forbids_pending_per_user == Some(true) {
+            let name = &tenant.name;
+            warnings
+                .push(format!("Tenant {name} allows 0 pending jobs, so it refuses every job. For no limit, use none."));
+        }
         if tenant.members_read == Some(true) && names(&tenant.members).iter().all(|name| is_wildcard(name)) {
             warnings.push(format!("Tenant {} names no members, so members-read shares nothing.", tenant.name));
         }

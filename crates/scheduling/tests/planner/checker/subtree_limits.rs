@@ -118,6 +118,9 @@ fn set_limits(policy: Policy) -> [(&'static str, bool); 11] {
         budget_gpu_ms,
         limit_gpus_per_user,
         limit_jobs_per_user,
+        // The two limits on pending jobs at 0, under which nothing runs.
+        forbids_pending: _,
+        forbids_pending_per_user: _,
         // Entitlements.
         members: _,
         direct_members: _,

@@ -6,6 +6,7 @@ mod policy;
 mod priorities;
 mod reservations;
 mod resource;
+mod settings;
 mod tenants;
 
 use api_model::view;

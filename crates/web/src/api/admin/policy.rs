@@ -7,7 +7,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::resource::{Changed, accept_fields_of};
-use crate::extract::{Context, JsonBody, Nullable};
+use super::settings::{add_fields_of, request_from};
+use crate::extract::{Context, JsonBody};
 use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::call;
@@ -20,59 +21,12 @@ pub(super) async fn show(cx: Context) -> Result<Json<view::Policy>, Problem> {
 /// Omitted fields are unchanged.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
-#[schemars(transform = accept_fields_of::<Changed<view::Policy>>)]
+#[schemars(transform = add_fields_of::<v1::SetPolicyRequest>, transform = accept_fields_of::<Changed<view::Policy>>)]
 pub(super) struct PolicyChange {
-    #[schemars(extend("enum" = ["fair", "fifo"]))]
-    order: Option<String>,
-    /// Number of waiting jobs per pool that get a planned start.
-    reservations: Option<u32>,
-    /// 0 means never.
-    aged_after_ms: Option<u64>,
-    /// Minimum run time before an attempt can be preempted.
-    min_run_ms: Option<u64>,
-    /// Maximum number of times a job can be preempted.
-    preemptions: Option<u32>,
-    claim_ms: Option<u64>,
-    /// The longest grace period of a preempted job; 0 means no cap.
-    preempt_grace_ms: Option<u64>,
-    /// 0 disables time slicing.
-    turn_gpu_ms: Option<u64>,
-    turn_run_ms: Option<u64>,
-    /// 0 means never.
-    turn_wait_ms: Option<u64>,
-    /// 0 selects the default.
-    lease_ms: Option<u64>,
     idle: Option<IdlePolicyChange>,
-    /// The default for jobs; 0: none.
-    stall_timeout_ms: Option<u64>,
-    /// The default for jobs; 0: none.
-    stall_startup_ms: Option<u64>,
-    default_priority_class: Nullable<String>,
-    /// Applies to jobs without a priority class, and makes a negative nice value count as 0; null means no limit.
-    max_priority: Nullable<i32>,
-    /// Limit per upload, uncompressed.
-    #[schemars(range(min = 1))]
-    upload_size_mib: Option<u64>,
-    /// Limit per upload.
-    #[schemars(range(min = 1))]
-    upload_files: Option<u64>,
-    /// Limit on each user's uploads, compressed.
-    #[schemars(range(min = 1))]
-    upload_quota_mib: Option<u64>,
-    /// How long an unused upload is kept.
-    #[schemars(range(min = 1))]
-    upload_keep_ms: Option<u64>,
-    /// Limit on a managed checkpoint, over all nodes of its job.
-    checkpoint_size_mib: Option<u64>,
-    /// A user's new jobs wait while their stored files take this much.
-    checkpoint_quota_mib: Option<u64>,
-    /// How long a job's files and output stay after its end; at least a day.
-    keep_files_ms: Option<u64>,
-    /// Whose jobs may share a GPU.
-    #[schemars(extend("enum" = ["anyone", "same-user", "off"]))]
-    gpu_sharing: Option<String>,
-    /// Must be the current one; `ares policy set` changes it.
-    trace_collector: Nullable<String>,
+    #[serde(flatten)]
+    #[schemars(skip)]
+    settings: Map<String, Value>,
 }
 
 /// What happens to jobs with idle GPUs. Omitted fields are unchanged.
@@ -123,14 +77,14 @@ const TEXT_DURATIONS: [(&str, &str); 7] = [
 ];
 
 /// Refuses attempts to change a setting through a read-only field.
-async fn check_read_only(cx: &Context, change: &PolicyChange, body: &Value) -> Result<(), Problem> {
+async fn check_read_only(cx: &Context, body: &Value) -> Result<(), Problem> {
     for (text, field) in TEXT_DURATIONS {
         if body.get(text).is_some() && body.get(field).is_none() {
             return Err(Problem::invalid_field(text, format!("read-only; set {field}")));
         }
     }
-    if let Some(collector) = &change.trace_collector.0
-        && *collector != show(cx.clone()).await?.0.trace_collector
+    if let Some(collector) = body.get("trace_collector")
+        && collector.as_str() != show(cx.clone()).await?.0.trace_collector.as_deref()
     {
         return Err(Problem::invalid_field("trace_collector", "read-only; use ares policy set".to_owned()));
     }
@@ -141,38 +95,12 @@ pub(super) async fn set(
     cx: Context,
     JsonBody(change, raw): JsonBody<PolicyChange>,
 ) -> Result<Json<Changed<view::Policy>>, Problem> {
-    check_read_only(&cx, &change, &raw.json).await?;
-    let uploads = v1::UploadLimits {
-        max_mib: change.upload_size_mib.unwrap_or(0),
-        max_files: change.upload_files.unwrap_or(0),
-        quota_mib: change.upload_quota_mib.unwrap_or(0),
-        keep_ms: change.upload_keep_ms.unwrap_or(0),
-    };
-    let uploads = (uploads != v1::UploadLimits::default()).then_some(uploads);
+    check_read_only(&cx, &raw.json).await?;
     let request = v1::SetPolicyRequest {
         request_id: cx.request_id()?,
-        order: change.order,
-        reservations: change.reservations,
-        aged_after_ms: change.aged_after_ms,
-        min_run_ms: change.min_run_ms,
-        preemptions: change.preemptions,
-        gpu_sharing: change.gpu_sharing,
-        claim_ms: change.claim_ms,
-        preempt_grace_ms: change.preempt_grace_ms,
-        checkpoint_size_mib: change.checkpoint_size_mib,
-        checkpoint_quota_mib: change.checkpoint_quota_mib,
-        keep_files_ms: change.keep_files_ms,
-        turn_gpu_ms: change.turn_gpu_ms,
-        turn_run_ms: change.turn_run_ms,
-        turn_wait_ms: change.turn_wait_ms,
         idle: change.idle.map(IdlePolicyChange::into_proto),
-        default_priority_class: change.default_priority_class.null_as_empty(),
-        max_priority: change.max_priority.0.map(|most| most.unwrap_or(i32::MAX)),
-        lease_ms: change.lease_ms,
-        stall_timeout_ms: change.stall_timeout_ms,
-        stall_startup_ms: change.stall_startup_ms,
         trace_collector: None,
-        uploads,
+        ..request_from(change.settings)?
     };
     cx.rpc.require_level_of(&request).await?;
     let reply = cx
