@@ -19,6 +19,29 @@ fn export(cluster: &Cluster) -> String {
 }
 
 #[test]
+fn none_lifts_a_pending_limit_and_zero_forbids_unless_an_old_export_meant_none() {
+    let cluster = Cluster::founded(&["--bootstrap"]);
+    let submit = || cluster.ares(&["submit", "--tenant", "lab", "--", "true"]);
+    for (key, field) in [("max-pending", "max_pending"), ("max-pending-per-user", "max_pending_per_user")] {
+        let shown = || cluster.json(&["tenant", "show", "lab"])[field].clone();
+        site(&cluster, &["apply"], &format!("[tenants.lab]\n{key} = 0")).ok().says(&["WARNING"]);
+        submit().says(&["QUOTA_PENDING"]);
+        assert!(export(&cluster).contains(&format!("{key} = 0\n")));
+        assert_eq!(shown(), 0);
+        ask(&cluster, "PUT /v1/tenants/lab", &json!({ field: null }).to_string(), 200);
+        assert_eq!(shown(), Value::Null);
+        submit().ok();
+        ask(&cluster, "PUT /v1/tenants/lab", &json!({ field: 0 }).to_string(), 200);
+        submit().says(&["QUOTA_PENDING"]);
+        cluster.ares(&["tenant", "set", "lab", &format!("--{key}"), "none"]).ok();
+        submit().ok();
+    }
+    // Release 0.6.0 exported this tenant so.
+    site(&cluster, &["apply"], "[tenants.lab]\nmax-pending-per-user = 0").says(&["line 2,"]);
+    submit().ok();
+}
+
+#[test]
 fn an_exported_site_file_recreates_the_configuration() {
     let collector = TcpListener::bind("127.0.0.1:0").unwrap();
     let lab = include_str!("lab.toml").replace("collector.invalid", &collector.local_addr().unwrap().to_string());
