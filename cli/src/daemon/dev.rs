@@ -223,6 +223,12 @@ impl Dev {
         let client = Client::new(servers, Identity::new(&running.replica.cluster().to_string(), "")?);
         let mut dev = Self { running, client, engine_status, stop_agent, agent };
         dev.until_ready().await?;
+        if !known {
+            // One user has the machine, so no cores are kept for others' GPU jobs.
+            let request_id = proto::request_id();
+            let share = v1::SetPolicyRequest { request_id, cpu_job_share_ppm: Some(1_000_000), ..Default::default() };
+            dev.client.set_policy(share).await?;
+        }
         Ok(dev)
     }
 

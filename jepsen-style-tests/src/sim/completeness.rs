@@ -70,6 +70,7 @@ mod tests {
         ("SetTenant.owners SetTenant.direct_members SetTenant.members_read", "there is no authentication"),
         ("SetPolicy.keep_files_ms SetPolicy.agents_keep_ms", "the shortest retention is longer than a run"),
         ("SetTenant.forbids_pending SetTenant.forbids_pending_per_user", "the tenant would get no jobs"),
+        ("SetPolicy.cpu_job_share_ppm", "its default binds in every run"),
         ("SubmitJob.request_digest", "the API sets it when it adds job defaults"),
         ("JobOptions.wait_for_nodes", "only the API reads it"),
         ("JobOptions.abroad", "the federation tier covers it"),

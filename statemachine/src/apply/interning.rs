@@ -139,7 +139,7 @@ impl State {
             self.meta.settings.planning.uploads.raise();
         }
         if before < 7 && level >= 7 {
-            self.migrate_access();
+            self.migrate_settings();
             self.migrate_partition_labels();
         }
         if before >= 2 || level < 2 {

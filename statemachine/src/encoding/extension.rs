@@ -296,6 +296,9 @@ pub const FIELDS: &[Field] = &[
     Field { number: 267, of: "Policy", name: "forbids_pending_per_user", level: 7 },
     Field { number: 268, of: "SetTenant", name: "forbids_pending", level: 7 },
     Field { number: 269, of: "SetTenant", name: "forbids_pending_per_user", level: 7 },
+    Field { number: 270, of: "Planning", name: "cpu_job_share_ppm", level: 7 },
+    Field { number: 271, of: "SetPolicy", name: "cpu_job_share_ppm", level: 7 },
+    Field { number: 272, of: "Alloc", name: "cpu_jobs", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

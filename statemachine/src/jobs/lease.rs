@@ -180,6 +180,7 @@ impl State {
         let Some((part, _)) = part.zip(self.allocs.get(&node)).filter(is_plain) else { return self.recount(node) };
         self.allocs.update(&node, |alloc| {
             alloc.leases.retain(|other| *other != token);
+            alloc.release_cpu_job_share(part.gpus, &part.cores_by_numa, part.mem_mib);
             alloc.mem_free_mib = alloc.mem_free_mib.saturating_add(part.mem_mib);
             for (free, held) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
                 *free = free.saturating_add(*held);
@@ -202,7 +203,7 @@ impl State {
             let part = self.leases.get(token)?.value.parts.iter().find(|part| part.node == id)?;
             Some((*token, part))
         });
-        Some(fit::alloc_of(&node.value, parts, orphans))
+        Some(fit::alloc_of(&node.value, self.cpu_job_share_ppm(), parts, orphans))
     }
 
     /// Removes the lease, and writes the task's next state and, if the task ended, its result.

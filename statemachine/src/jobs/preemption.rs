@@ -517,10 +517,12 @@ impl State {
     /// The free resources of a node (`alloc`) without those kept for other tasks. What a claim still waits to get from
     /// its victims is not subtracted, as it is not free yet.
     pub fn free_beside_claims<'a>(&'a self, node: NodeId, alloc: &'a Alloc, task: TaskKey) -> Cow<'a, Alloc> {
-        let mut kept = Alloc { cores_free: vec![0; alloc.cores_free.len()], ..Alloc::default() };
+        let cpu_jobs = Some(CpuJobs::default());
+        let mut kept = Alloc { cores_free: vec![0; alloc.cores_free.len()], cpu_jobs, ..Alloc::default() };
         let mut draining: Vec<Token> = Vec::new();
         for (claim, part) in self.claimed(node, task) {
             kept.free_gpus |= mask_of(part);
+            kept.take_cpu_job_share(mask_of(part), &part.cores_by_numa, part.mem_mib);
             kept.devices_free.add(&part.devices);
             for (sum, cores) in kept.cores_free.iter_mut().zip(&part.cores_by_numa) {
                 *sum = sum.saturating_add(*cores);
@@ -539,6 +541,7 @@ impl State {
                 *sum = sum.saturating_sub(*cores);
             }
             kept.mem_free_mib = kept.mem_free_mib.saturating_sub(part.mem_mib);
+            kept.release_cpu_job_share(part.gpus, &part.cores_by_numa, part.mem_mib);
         }
         let mut free = alloc.clone();
         self.claimed(node, task).for_each(|(_, part)| free.take_gpus(mask_of(part), part.share));
@@ -547,6 +550,10 @@ impl State {
             *free = free.saturating_sub(*kept);
         }
         free.mem_free_mib = free.mem_free_mib.saturating_sub(kept.mem_free_mib);
+        if let (Some(held), Some(kept)) = (&mut free.cpu_jobs, kept.cpu_jobs) {
+            held.cores = held.cores.saturating_add(kept.cores);
+            held.mem_mib = held.mem_mib.saturating_add(kept.mem_mib);
+        }
         Cow::Owned(free)
     }
 
@@ -562,7 +569,8 @@ impl State {
     /// leases that stay, but not which GPUs they hold.
     pub fn free_after(&self, node: NodeId, leaving: &[Token], task: TaskKey) -> Option<Alloc> {
         let now = self.allocs.get(&node)?;
-        let mut alloc = fit::alloc_of(&self.nodes.get(&node)?.value, [].into_iter(), now.orphans.clone());
+        let mut alloc =
+            fit::alloc_of(&self.nodes.get(&node)?.value, self.cpu_job_share_ppm(), [].into_iter(), now.orphans.clone());
         for token in now.leases.iter().filter(|token| !leaving.contains(token)) {
             let Some(lease) = self.leases.get(token).filter(|lease| !self.is_draining(&lease.value)) else { continue };
             let here = |part: &&Part| part.node == node && part.state != PartState::Released;
@@ -573,6 +581,7 @@ impl State {
         }
         for (_, part) in self.claimed(node, task) {
             alloc.take_gpus(mask_of(part), part.share);
+            alloc.take_cpu_job_share(mask_of(part), &part.cores_by_numa, part.mem_mib);
             alloc.devices_free.take(&part.devices);
             for (free, cores) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
                 *free = free.saturating_sub(*cores);

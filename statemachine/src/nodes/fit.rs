@@ -1,7 +1,7 @@
 //! Whether a part fits on a node. The planner uses it to make a plan, and `apply` to check the plan again.
 //!
-//! Covers GPUs (type, health, free), other devices, cores by NUMA domain, and memory. The planner chooses among the
-//! GPUs that fit.
+//! Covers GPUs (type, health, free), other devices, cores by NUMA domain, memory, and `cpu-job-share`. The planner
+//! chooses among the GPUs that fit.
 
 use std::cmp::Reverse;
 use std::fmt::Display;
@@ -10,8 +10,9 @@ use std::ops::RangeInclusive;
 pub use super::capacity::{
     DEFAULT_MEM_MIB, FreeResources, HostRange, MAX_GPUS, NodeCapacity, cores_of, range_on, request_on, share_on,
 };
+use super::cpu_job_share::room_in_share;
 use crate::id::{GpuTypeId, Token};
-use crate::record::{Alloc, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacementPart};
+use crate::record::{Alloc, CpuJobs, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacementPart};
 use crate::spec::{Shape, accepts};
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,6 +33,8 @@ pub enum NoFit {
     Cores { needs: u32, free: u32 },
     #[error("needs {needs} MiB of memory, {free} are free")]
     Memory { needs: u64, free: u64 },
+    #[error("cpu-job-share leaves {cores} cores and {mem_mib} MiB to jobs without GPUs")]
+    CpuJobShare { cores: u32, mem_mib: u64 },
 }
 
 /// GPUs that a new lease may take: free, healthy, and of an accepted type.
@@ -111,6 +114,14 @@ pub fn room_beside_gpus(node: &Node, alloc: &Alloc, shape: &Shape) -> Result<(),
     if alloc.mem_free_mib < mem_mib {
         return Err(NoFit::Memory { needs: mem_mib, free: alloc.mem_free_mib });
     }
+    fit_cpu_job_share(alloc, shape, cores, mem_mib)
+}
+
+fn fit_cpu_job_share(alloc: &Alloc, shape: &Shape, needs_cores: u32, needs_mem_mib: u64) -> Result<(), NoFit> {
+    let (cores, mem_mib) = room_in_share(alloc.cpu_jobs, shape);
+    if needs_cores > cores || needs_mem_mib > mem_mib {
+        return Err(NoFit::CpuJobShare { cores, mem_mib });
+    }
     Ok(())
 }
 
@@ -148,6 +159,7 @@ pub fn fit(
     if alloc.mem_free_mib < part.mem_mib {
         return Err(NoFit::Memory { needs: part.mem_mib, free: alloc.mem_free_mib });
     }
+    fit_cpu_job_share(alloc, shape, cores_of(&part.cores_by_numa), part.mem_mib)?;
     Ok((mask, gpu_type))
 }
 
@@ -294,6 +306,7 @@ fn fit_cores(alloc: &Alloc, range: &RangeInclusive<u32>, by_numa: &[u16]) -> Res
 /// parts hold.
 pub(crate) fn alloc_of<'a>(
     node: &Node,
+    cpu_job_share_ppm: Option<u32>,
     parts: impl Iterator<Item = (Token, &'a Part)>,
     orphans: Vec<crate::record::Orphan>,
 ) -> Alloc {
@@ -303,6 +316,7 @@ pub(crate) fn alloc_of<'a>(
         cores_free: node.cores_by_numa.clone(),
         mem_free_mib: node.mem_mib,
         devices_free: node.devices.clone(),
+        cpu_jobs: CpuJobs::on_idle_node(NodeCapacity::from_node(node), cpu_job_share_ppm),
         ..Alloc::default()
     };
     for (token, part) in parts.filter(|(_, part)| part.state != PartState::Released) {
@@ -331,6 +345,7 @@ impl Alloc {
     /// Like `take`, but does not record the lease.
     pub(crate) fn take_resources(&mut self, part: &Part) {
         self.take_gpus(part.gpus, part.share);
+        self.take_cpu_job_share(part.gpus, &part.cores_by_numa, part.mem_mib);
         self.devices_free.take(&part.devices);
         for (free, cores) in self.cores_free.iter_mut().zip(&part.cores_by_numa) {
             *free = free.saturating_sub(*cores);
@@ -428,7 +443,7 @@ mod tests {
     #[test]
     fn the_lowest_numbered_free_devices_are_allocated_first() {
         let node = node(0, vec![16], 64_000);
-        let mut alloc = alloc_of(&node, std::iter::empty(), Vec::new());
+        let mut alloc = alloc_of(&node, None, std::iter::empty(), Vec::new());
         let shape = with_devices(&[("fpga", 2)]);
         assert_eq!(room_for(&node, &alloc, &shape), Ok(0));
         let first = take_devices(&node, &alloc.devices_free, &shape).expect("two are free");
@@ -465,7 +480,7 @@ mod tests {
     #[test]
     fn a_placement_must_list_exactly_the_requested_devices() {
         let node = node(0, vec![16], 64_000);
-        let alloc = alloc_of(&node, std::iter::empty(), Vec::new());
+        let alloc = alloc_of(&node, None, std::iter::empty(), Vec::new());
         let shape = with_devices(&[("fpga", 1)]);
         let fits = |devices: &[(&str, u64)]| {
             let devices = devices.iter().map(|(of, bits)| ((*of).to_owned(), *bits)).collect();
@@ -492,7 +507,7 @@ mod tests {
     #[test]
     fn room_for_returns_healthy_gpus_of_a_single_type() {
         let node = node(8, vec![16], 64_000);
-        let alloc = alloc_of(&node, std::iter::empty(), Vec::new());
+        let alloc = alloc_of(&node, None, std::iter::empty(), Vec::new());
         assert_eq!(room_for(&node, &alloc, &gpus(3)), Ok(0b0000_1101));
         assert_eq!(room_for(&node, &alloc, &gpus(4)), Ok(0b1111_0000));
         assert!(matches!(room_for(&node, &alloc, &gpus(5)), Err(NoFit::Shape(_))));

@@ -1,6 +1,7 @@
 //! Which nodes and resources a job may use. `apply` enforces these rules and the planner follows them.
 
 mod capacity;
+pub mod cpu_job_share;
 pub mod fit;
 pub mod gpu_memory;
 mod gpu_share;

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::UNLIMITED_LEASE_TTL_MS;
 use super::table::{Pass, display, idle_policy, mib, or_none, text_or_none};
+use crate::accounting::WHOLE_PPM;
 use crate::encoding::extension::Extension;
 use crate::id::JobId;
 use crate::record::{CheckpointLimits, GpuSharing, IdlePolicy, IdlePolicyChange, UploadLimits};
@@ -79,6 +80,9 @@ pub struct Planning {
     /// The longest retention of its own that an agent had before the policy had one; 0 = none.
     #[serde(with = "Extension::<254>")]
     pub agents_keep_ms: u64,
+    /// The share of a GPU node's cores and memory that CPU-only jobs may hold together. Absent below level 7: all.
+    #[serde(with = "Extension::<270>")]
+    pub cpu_job_share_ppm: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -131,6 +135,7 @@ impl Default for Planning {
             gpu_sharing: GpuSharing::default(),
             keep_files_ms: 0,
             agents_keep_ms: 0,
+            cpu_job_share_ppm: None,
         }
     }
 }
@@ -194,6 +199,8 @@ pub struct SetPolicy {
     /// Only the leader sets it. It never shortens the recorded one.
     #[serde(with = "Extension::<256>")]
     pub agents_keep_ms: Option<u64>,
+    #[serde(with = "Extension::<271>")]
+    pub cpu_job_share_ppm: Option<u32>,
 }
 
 impl Planning {
@@ -228,6 +235,9 @@ impl Planning {
             pass.export(&mut set.keep_files_ms, self.keep_files_ms);
         }
         pass.audit("keep-files", span(self.files_keep_ms()));
+        pass.optional("cpu-job-share", &mut set.cpu_job_share_ppm, &mut self.cpu_job_share_ppm, |ppm| {
+            display(f64::from(ppm.unwrap_or(WHOLE_PPM)) / f64::from(WHOLE_PPM))
+        });
     }
 
     /// What is out of bounds, with the bounds.
@@ -267,6 +277,11 @@ impl Planning {
         if !TURN_RUN_RANGE_MS.contains(&self.turn_run_ms) {
             let (least, most) = (TURN_RUN_RANGE_MS.start(), TURN_RUN_RANGE_MS.end());
             wrong.push(format!("turn_run_ms is {}, must be {least} to {most}", self.turn_run_ms));
+        }
+        if let Some(ppm) = self.cpu_job_share_ppm
+            && ppm > WHOLE_PPM
+        {
+            wrong.push(format!("cpu_job_share_ppm is {ppm}, the limit is {WHOLE_PPM}"));
         }
         let is_unlimited = self.lease_ms == UNLIMITED_LEASE_TTL_MS && level >= 3;
         if self.lease_ms != 0 && !is_unlimited && !LEASE_TTL_RANGE_MS.contains(&self.lease_ms) {

@@ -35,6 +35,23 @@ impl Pass<'_> {
         self.audit(key, text(stored.clone()));
     }
 
+    /// Like `plain`, for a setting that is not stored until it is first given.
+    pub(super) fn optional<T: Clone + PartialEq>(
+        &mut self,
+        key: &'static str,
+        given: &mut Option<T>,
+        stored: &mut Option<T>,
+        text: impl Fn(Option<T>) -> String,
+    ) {
+        if matches!(self, Pass::Store) && given.is_some() {
+            stored.clone_from(given);
+        }
+        if let Some(value) = stored.clone() {
+            self.export(given, value);
+        }
+        self.audit(key, text(stored.clone()));
+    }
+
     /// A setting that `apply` stores by a rule of its own. `value` is what is stored, in the command's terms.
     pub(super) fn derived<T: Clone + PartialEq>(
         &mut self,

@@ -159,7 +159,7 @@ fn a_secure_cluster_starts_with_a_policy_that_protects_users_from_each_other() {
     let mut old = site(FLOOR, true);
     operate(&mut old, Command::SetPolicy(Box::new(SetPolicy { max_priority: Some(Some(7)), ..SetPolicy::default() })));
     let listed = old.state.settings_to_migrate();
-    assert_eq!(listed.iter().filter(|setting| setting.subject == "policy").count(), 2);
+    assert_eq!(listed.iter().filter(|setting| setting.subject == "policy").count(), 3);
     old.level = LEVEL;
     old.wait(1);
     assert_eq!(policy(&old), (Some(7), 300_000, GpuSharing::SameUser));

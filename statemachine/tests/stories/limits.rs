@@ -63,6 +63,28 @@ fn update(job: JobId, limit_ms: u64) -> Command {
 // ------------------------------------------------------------------------------------------------------ waiting jobs
 
 #[test]
+fn cpu_job_share_binds_from_level_7_and_raising_the_level_names_the_jobs_that_it_rules_out() {
+    let mut world = World { level: 6, ..World::new() };
+    let (node, _) = world.register(new_node("n1", 1, 8));
+    let cores: u16 = world.state.nodes.get(&node).unwrap().value.cores_by_numa.iter().sum();
+    let cpu_job =
+        |cores_per_rank| job(statemachine::spec::Shape { gpus_per_rank: 0, cores_per_rank, ..one_gpu().spec.shape });
+    let small = world.submit(cpu_job(1));
+    let large = world.submit(cpu_job(cores / 2 + 1));
+    world.place(large, &[node]).unwrap();
+    let changes = world.state.settings_to_migrate();
+    assert!(changes[0].change.starts_with("cpu-job-share") && changes[0].change.ends_with(&format!("job {large}")));
+
+    world.level = 7;
+    world.wait(1);
+    assert_eq!(world.place(small, &[node]).unwrap_err().code, Code::NoFit);
+    let share = |ppm| SetPolicy { cpu_job_share_ppm: Some(ppm), ..SetPolicy::default() };
+    assert_eq!(policy(&mut world, share(1_000_001)).unwrap_err().0, Code::InvalidSpec);
+    policy(&mut world, share(1_000_000)).unwrap();
+    world.place(small, &[node]).unwrap();
+}
+
+#[test]
 fn a_pending_limit_of_zero_refuses_every_job_until_another_limit_replaces_it() {
     let default = || SetTenant { name: "default".into(), ..SetTenant::default() };
     let in_all = SetTenant { max_pending: Some(0), ..default() };

@@ -5,7 +5,7 @@ use statemachine::record::*;
 
 use crate::world::*;
 
-/// The fields of `State`, `Meta` and `Settings`. Within these, `State::site` destructures each record.
+/// The fields of `State`, `Meta` and `Settings`. Tenants and the policy have tables of their own.
 const EXPORTED: &str = "meta settings planning tenants priorities people licenses partitions job_defaults";
 const NOT_EXPORTED: [(&str, &str); 7] = [
     ("reservations", "they expire"),

@@ -39,6 +39,8 @@ pub enum Syntax {
     Number,
     /// `99.9`, for parts per million.
     Percent,
+    /// `0.5`, for parts per million; `none` is 1.
+    Fraction,
     /// An integer, `any` or `none`.
     Priority,
     /// A number that 0 forbids and `none` lifts.
@@ -64,7 +66,10 @@ impl Syntax {
     /// Whether HTTP takes null for none.
     fn is_nullable(self) -> bool {
         use Syntax::*;
-        matches!(self, Name | Url | Percent | Priority | CountLimit | SizeLimit | Budget | TimeLimit | OptionalTime)
+        matches!(
+            self,
+            Name | Url | Percent | Fraction | Priority | CountLimit | SizeLimit | Budget | TimeLimit | OptionalTime
+        )
     }
 }
 

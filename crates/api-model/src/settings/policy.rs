@@ -95,6 +95,16 @@ impl Settings for v1::SetPolicyRequest {
                 .http("gpu_sharing", "Whose jobs may share a GPU")
                 .with_arg(|arg| arg.value_parser(GPU_SHARING))
                 .keyword("enum", GPU_SHARING),
+            Row::new("--cpu-job-share", Syntax::Fraction, |it| U32(&mut it.cpu_job_share_ppm))
+                .help(
+                    "FRACTION",
+                    "Share of a GPU node's cores and memory that jobs without GPUs may hold together, from 0 to 1. A larger \
+                     job needs --exclusive; 0 keeps all of them off GPU nodes [default: 0.5]",
+                )
+                .http("cpu_job_share_ppm", "The share of a GPU node's cores and memory for jobs without GPUs, in parts per million")
+                .keyword("maximum", 1_000_000)
+                .none_is(1_000_000)
+                .new_in_this_release(),
             Row::new("--default-priority-class", Syntax::Name, |it| Text(&mut it.default_priority_class))
                 .help(
                     "NAME",
@@ -240,8 +250,12 @@ pub struct Policy {
     pub checkpoint_size_mib: Option<u64>,
     /// A user's new jobs wait while their stored files take this much.
     pub checkpoint_quota_mib: Option<u64>,
-    /// How long a job's files and output stay after its end; null while each agent has a retention of its own.
+    /// How long a job's files and output stay after its end; absent while each agent has a retention of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_files_ms: Option<u64>,
+    /// The share of a GPU node's cores and memory for jobs without GPUs, in parts per million; absent below feature level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_job_share_ppm: Option<u32>,
 }
 
 impl Policy {
@@ -279,6 +293,7 @@ impl Policy {
             checkpoint_size_mib: policy.checkpoint_size_mib,
             checkpoint_quota_mib: policy.checkpoint_quota_mib,
             keep_files_ms: policy.keep_files_ms,
+            cpu_job_share_ppm: policy.cpu_job_share_ppm,
         }
     }
 }

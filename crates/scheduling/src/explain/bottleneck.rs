@@ -233,6 +233,14 @@ impl BottleneckQuery<'_> {
             Step::Memory => {
                 format!("memory: {node} has {}, it needs {}", memory_available(has), memory_needed(needs.mem_mib))
             }
+            Step::CpuJobCores => format!("cpu-job-share: {node} allows {has} cores, it needs {}", needs.cores),
+            Step::CpuJobMemory => {
+                format!(
+                    "cpu-job-share: {node} allows {}, it needs {}",
+                    memory_available(has),
+                    memory_needed(needs.mem_mib)
+                )
+            }
             Step::Links => format!("the links between the GPUs of {node} are too slow"),
             Step::Devices | Step::Leases | Step::Together | Step::Allowed | Step::Fits => String::new(),
         }
@@ -317,17 +325,19 @@ impl BottleneckQuery<'_> {
             // None is nearest if the job's selection leaves no node of its reservation.
             _ if tally.passed > 0 || tally.nearest().is_none() => Shortfall::Machines { able: tally.passed },
             Step::Gpus => Shortfall::Gpus(tally.best(self.state)),
-            Step::Cores => Shortfall::Cores(tally.best(self.state)),
-            Step::Memory => Shortfall::Memory(tally.best(self.state)),
+            Step::Cores | Step::CpuJobCores => Shortfall::Cores(tally.best(self.state)),
+            Step::Memory | Step::CpuJobMemory => Shortfall::Memory(tally.best(self.state)),
             Step::Devices | Step::Links | Step::Leases | Step::Together | Step::Allowed | Step::Fits => {
                 Shortfall::Bandwidth(tally.best(self.state))
             }
         };
-        Reason::Never { needs: self.needs(tally.nearest()), lack }
+        Reason::Never { needs: self.needs_at(step, tally), lack }
     }
 
     fn busy(&self, step: Step, tally: &Tally, unhealthy: u32, away: UnavailableNodes) -> Reason {
-        let (needs, ready, best) = (self.needs(tally.nearest()), tally.passed, tally.best(self.state));
+        let needs = self.needs_at(step, tally);
+        let ready = tally.passed;
+        let best = tally.best(self.state);
         match step {
             Step::Gpus => Reason::GpusBusy { needs, ready, best, unhealthy, away },
             Step::Devices => {
@@ -337,13 +347,22 @@ impl BottleneckQuery<'_> {
                 let count = self.shape.devices().and_then(|devices| devices.get(of)).copied().unwrap_or(0);
                 Reason::DevicesBusy { needs, of: of.to_owned(), count, ready, best, away }
             }
-            Step::Cores => Reason::CoresBusy { needs, ready, best, away },
-            Step::Memory => Reason::MemBusy { needs, ready, best, away },
+            Step::Cores | Step::CpuJobCores => Reason::CoresBusy { needs, ready, best, away },
+            Step::Memory | Step::CpuJobMemory => Reason::MemBusy { needs, ready, best, away },
             Step::Links => Reason::Bandwidth { needs, ready, best, wanted_mbps: self.shape.min_bandwidth_mbps },
             Step::Leases | Step::Together | Step::Allowed | Step::Fits => {
                 Reason::LeasesFull { needs, limit: self.state.meta.settings.leases_per_node }
             }
         }
+    }
+
+    /// The requirements of a shape for which too few nodes pass this step.
+    fn needs_at(&self, step: Step, tally: &Tally) -> Requirements {
+        let mut needs = self.needs(tally.nearest());
+        if matches!(step, Step::CpuJobCores | Step::CpuJobMemory) {
+            needs.cpu_job_share_ppm = self.state.cpu_job_share_ppm();
+        }
+        needs
     }
 
     /// Cores and memory are reported for the `nearest` node, since their defaults depend on the node.
@@ -361,6 +380,7 @@ impl BottleneckQuery<'_> {
             within: self.shape.required_level(),
             allowed: self.allowed,
             inside: self.inside.to_owned(),
+            cpu_job_share_ppm: None,
         }
     }
 }

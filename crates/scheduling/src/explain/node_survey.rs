@@ -3,7 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use statemachine::record::ShareRequest;
+use statemachine::nodes::cpu_job_share::room_in_share;
+use statemachine::record::{CpuJobs, ShareRequest};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State};
 
@@ -24,6 +25,9 @@ pub(crate) enum Step {
     Devices,
     Cores,
     Memory,
+    /// The cores that `cpu-job-share` leaves, and then the memory.
+    CpuJobCores,
+    CpuJobMemory,
     Links,
     /// Room for one more lease.
     Leases,
@@ -36,7 +40,16 @@ pub(crate) enum Step {
 }
 
 /// The steps at which a node can fall short.
-const STEPS: [Step; 6] = [Step::Gpus, Step::Devices, Step::Cores, Step::Memory, Step::Links, Step::Leases];
+const STEPS: [Step; 8] = [
+    Step::Gpus,
+    Step::Devices,
+    Step::Cores,
+    Step::Memory,
+    Step::CpuJobCores,
+    Step::CpuJobMemory,
+    Step::Links,
+    Step::Leases,
+];
 
 /// The nodes, counted at each step.
 #[derive(Default)]
@@ -139,7 +152,16 @@ impl SurveyQuery<'_> {
             let same = known
                 .filter(|(of, other, _)| (*of, other.class, other.total) == (gpus, signature.class, signature.total));
             let lack = same.map_or_else(
-                || self.first_lack(state, choices, signature, (gpus, signature.total.cores, signature.total.mem_mib)),
+                || {
+                    let cpu_jobs = CpuJobs::on_idle_node(signature.total, state.cpu_job_share_ppm());
+                    self.first_lack(
+                        state,
+                        choices,
+                        signature,
+                        (gpus, signature.total.cores, signature.total.mem_mib),
+                        cpu_jobs,
+                    )
+                },
                 |(.., lack)| lack,
             );
             known = Some((gpus, signature, lack));
@@ -166,7 +188,13 @@ impl SurveyQuery<'_> {
             let gpus = self.most(|gpu_type| signature.kind(gpu_type).map_or(0, |kind| self.with_room(signature, kind)));
             let lack = match signature.short_device(self.shape) {
                 Some((_, free)) if gpus.count_ones() >= self.shape.gpus_per_node() => (Step::Devices, free.into()),
-                _ => self.first_lack(state, choices, signature, (gpus, signature.cores_free, signature.mem_free_mib)),
+                _ => self.first_lack(
+                    state,
+                    choices,
+                    signature,
+                    (gpus, signature.cores_free, signature.mem_free_mib),
+                    signature.cpu_jobs,
+                ),
             };
             let lack = self.for_share(signature, lack, |kind, request| {
                 if self.is_large_enough(kind) { signature.largest_free_milli(kind, request.user()).into() } else { 0 }
@@ -222,6 +250,7 @@ impl SurveyQuery<'_> {
         choices: &mut GpuSelectionCache,
         signature: &NodeSignature,
         (gpus, cores, mem_mib): (Mask, u32, u64),
+        cpu_jobs: Option<CpuJobs>,
     ) -> (Step, u64) {
         if gpus.count_ones() < self.shape.gpus_per_node() {
             return (Step::Gpus, gpus.count_ones().into());
@@ -232,6 +261,13 @@ impl SurveyQuery<'_> {
         }
         if mem_mib < needs_mem_mib {
             return (Step::Memory, mem_mib);
+        }
+        let (share_cores, share_mem_mib) = room_in_share(cpu_jobs, self.shape);
+        if share_cores < needs_cores {
+            return (Step::CpuJobCores, share_cores.into());
+        }
+        if share_mem_mib < needs_mem_mib {
+            return (Step::CpuJobMemory, share_mem_mib);
         }
         let Some(want) = gpu_request(self.shape) else { return (Step::Fits, 0) };
         match choices.choose(state, signature.class, gpus, want) {

@@ -20,7 +20,19 @@ pub(crate) fn requirements_of(state: &State, shape: &Shape, allowed: Option<(u32
     let (types, within) = (type_names(state, &shape.gpu_types), shape.required_level());
     let (nodes, gpus, inside) = (shape.nodes.into(), shape.gpus_per_node(), String::new());
     let (share, whole_nodes) = (shape.share_request(), shape.host == HostResources::Whole);
-    Requirements { machines: nodes, gpus, share, types, cores, mem_mib, whole_nodes, within, allowed, inside }
+    Requirements {
+        machines: nodes,
+        gpus,
+        share,
+        types,
+        cores,
+        mem_mib,
+        whole_nodes,
+        within,
+        allowed,
+        inside,
+        cpu_job_share_ppm: None,
+    }
 }
 
 pub(crate) fn type_names<'a>(state: &State, types: impl IntoIterator<Item = &'a GpuTypeId>) -> Vec<String> {

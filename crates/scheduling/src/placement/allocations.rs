@@ -108,6 +108,7 @@ impl Allocation {
 
     pub(crate) fn take_from(&self, alloc: &mut Alloc) {
         alloc.take_gpus(self.gpus, self.share);
+        alloc.take_cpu_job_share(self.gpus, &self.cores_by_numa, self.mem_mib);
         for (free, cores) in alloc.cores_free.iter_mut().zip(&self.cores_by_numa) {
             *free = free.saturating_sub(*cores);
         }
@@ -118,6 +119,7 @@ impl Allocation {
     /// Releases the resources, capped at the node's capacity: it may have re-registered with less than its parts hold.
     pub(crate) fn give_back(&self, node: &Node, alloc: &mut Alloc) {
         alloc.release_gpus(self.gpus, self.share);
+        alloc.release_cpu_job_share(self.gpus, &self.cores_by_numa, self.mem_mib);
         for ((free, cores), all) in alloc.cores_free.iter_mut().zip(&self.cores_by_numa).zip(&node.cores_by_numa) {
             *free = free.saturating_add(*cores).min(*all);
         }
@@ -130,9 +132,17 @@ impl Allocation {
 
 /// Copies the free resources, without the list of leases.
 pub(crate) fn free_of(alloc: &Alloc) -> Alloc {
-    let Alloc { free_gpus, mem_free_mib, .. } = *alloc;
+    let Alloc { free_gpus, mem_free_mib, cpu_jobs, .. } = *alloc;
     let (cores_free, devices_free) = (alloc.cores_free.clone(), alloc.devices_free.clone());
-    Alloc { free_gpus, mem_free_mib, cores_free, devices_free, shared: alloc.shared.clone(), ..Alloc::default() }
+    Alloc {
+        free_gpus,
+        mem_free_mib,
+        cores_free,
+        devices_free,
+        cpu_jobs,
+        shared: alloc.shared.clone(),
+        ..Alloc::default()
+    }
 }
 
 /// How many GPUs of a future part are free now, entirely or in part. Those that a service has borrowed count too: it
@@ -147,6 +157,7 @@ pub(crate) fn idle_gpus(state: &State, part: &PlacementPart) -> usize {
 /// Subtracts the part's resources from `alloc`.
 pub(crate) fn take(alloc: &mut Alloc, part: &PlacementPart) {
     alloc.take_gpus(mask_of(part), part.share);
+    alloc.take_cpu_job_share(mask_of(part), &part.cores_by_numa, part.mem_mib);
     for (free, cores) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
         *free = free.saturating_sub(*cores);
     }
@@ -157,6 +168,7 @@ pub(crate) fn take(alloc: &mut Alloc, part: &PlacementPart) {
 /// Intersects `free` with `other`.
 pub(crate) fn lower(free: &mut Alloc, other: &Alloc) {
     free.intersect_gpus(other);
+    free.intersect_cpu_job_share(other);
     for (free, other) in free.cores_free.iter_mut().zip(&other.cores_free) {
         *free = (*free).min(*other);
     }

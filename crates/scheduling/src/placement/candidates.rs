@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use smallvec::{SmallVec, smallvec};
+use statemachine::nodes::cpu_job_share::room_in_share;
 use statemachine::nodes::fit;
 use statemachine::nodes::network_domain::Level;
 use statemachine::record::{Alloc, Node, NodeAdmin};
@@ -419,7 +420,8 @@ fn offers(
     if !signature.has_room() || signature.cores_free < cores || signature.mem_free_mib < mem_mib {
         return FitScores::new();
     }
-    if signature.short_device(shape).is_some() {
+    let (share_cores, share_mem_mib) = room_in_share(signature.cpu_jobs, shape);
+    if share_cores < cores || share_mem_mib < mem_mib || signature.short_device(shape).is_some() {
         return FitScores::new();
     }
     let (cores, missing_percent) = match shape.host {

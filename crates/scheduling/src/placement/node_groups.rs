@@ -103,6 +103,7 @@ pub(crate) struct Fleet {
     claimed: BTreeSet<NodeId>,
     silent_nodes: BTreeSet<NodeId>,
     leases_per_node: u32,
+    cpu_job_share_ppm: Option<u32>,
     clock_ms: u64,
     /// The nodes by the end of their probation, at which their signatures change.
     probation_ends: BTreeSet<(u64, NodeId)>,
@@ -134,7 +135,7 @@ pub(crate) struct Fleet {
     moves: u64,
     /// The groups of the last moves, in order; `None` = the node left all groups.
     entered: VecDeque<Option<usize>>,
-    /// A version that increases when a node changes, joins, leaves or falls silent.
+    /// A version that increases when a node changes, joins, leaves or falls silent, or `cpu-job-share` changes.
     facts: u64,
 }
 
@@ -167,9 +168,11 @@ impl Fleet {
             self.put(*id, None);
             self.racks.enter(*id, now.and_then(|node| node.domain(Level::Rack)));
         }
-        if !registered.is_empty() || self.silent_nodes != *silent_nodes {
+        let has_new_share = self.cpu_job_share_ppm != state.cpu_job_share_ppm();
+        if !registered.is_empty() || self.silent_nodes != *silent_nodes || has_new_share {
             self.facts += 1;
         }
+        self.cpu_job_share_ppm = state.cpu_job_share_ppm();
         let attributes_changed = |id: &NodeId| match (self.nodes.get(id), state.nodes.get(id)) {
             (Some(before), Some(now)) => {
                 let (before, now) = (&before.value, &now.value);

@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 use statemachine::nodes::fit::{FreeResources, MAX_GPUS, NodeCapacity, cores_of};
-use statemachine::record::{Alloc, Counts, GpuHealth, GpuShare, Node, to_milli};
+use statemachine::record::{Alloc, Counts, CpuJobs, GpuHealth, GpuShare, Node, to_milli};
 use statemachine::spec::Shape;
 use statemachine::{ClassId, GpuTypeId, State, UserId};
 
@@ -19,6 +19,7 @@ pub(crate) struct NodeSignature {
     pub is_on_probation: bool,
     pub cores_free: u32,
     pub mem_free_mib: u64,
+    pub cpu_jobs: Option<CpuJobs>,
     /// By GPU type, in the order of the slots.
     pub kinds: SmallVec<[GpusOfType; 1]>,
     /// What is left of healthy shared GPUs, sorted.
@@ -108,6 +109,7 @@ impl NodeSignature {
             is_on_probation: node.is_on_probation(state.meta.clock_ms),
             cores_free: cores_of(&alloc.cores_free),
             mem_free_mib: alloc.mem_free_mib,
+            cpu_jobs: alloc.cpu_jobs,
             kinds,
             shared,
             devices_free: if alloc.devices_free.is_empty() { Counts::new() } else { alloc.devices_free.counts() },

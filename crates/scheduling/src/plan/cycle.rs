@@ -140,10 +140,6 @@ pub(crate) struct Cycle<'a> {
     pub arrays: BTreeMap<JobId, ArrayStarts>,
     /// Jobs and whole arrays that this cycle ignores.
     pub skipped: BTreeSet<JobId>,
-    /// Refuses the starts for which `yields_to_gpu_jobs` holds.
-    pub spares_gpus: bool,
-    /// Such a start was found.
-    pub may_strand_gpus: bool,
     pub steps: u64,
     pub plan: Plan,
 }
@@ -277,8 +273,6 @@ impl<'a> Cycle<'a> {
             hopeless: BTreeMap::new(),
             arrays: BTreeMap::new(),
             skipped: BTreeSet::new(),
-            spares_gpus: false,
-            may_strand_gpus: false,
             steps: 0,
             plan: Plan { base_index: state.meta.applied.index, held_until_ms, ..Plan::default() },
         }

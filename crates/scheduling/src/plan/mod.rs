@@ -67,15 +67,7 @@ const MAX_PREEMPTORS_PER_CYCLE: usize = 16;
 /// The same arguments give the same plan, whatever the cache holds.
 pub fn plan(state: &State, cache: &mut Cache, limits: &Limits, silent_nodes: &BTreeSet<NodeId>) -> Plan {
     let arena = ShapeArena::default();
-    let Cycle { plan, may_strand_gpus, .. } = Cycle::new(state, cache, &arena, limits, silent_nodes).run(limits, None);
-    let needs_gpus = |task: &TaskKey| state.jobs.get(&task.job).is_some_and(|job| job.value.spec.shape.gpus() > 0);
-    if !may_strand_gpus || !plan.reasons.iter().any(|(task, reason)| reason.ends_with_time() && needs_gpus(task)) {
-        return plan;
-    }
-    let sparing = Cycle { spares_gpus: true, ..Cycle::new(state, cache, &arena, limits, silent_nodes) };
-    let sparing = sparing.run(limits, None).plan;
-    let steps = plan.steps + sparing.steps;
-    Plan { steps, ..if sparing.started_gpus() > plan.started_gpus() { sparing } else { plan } }
+    Cycle::new(state, cache, &arena, limits, silent_nodes).run(limits, None).plan
 }
 
 /// Why placements that had room were refused, for any size of one task.
@@ -294,12 +286,6 @@ impl<'a> Cycle<'a> {
         if let Some(reason) = self.quota_headroom.hit_by(state, tenant, &place.parts, until_ms) {
             refusals.is_quota_reserved = true;
             return Some(Err(Arc::new(reason)));
-        }
-        if self.yields_to_gpu_jobs(task, job, &place.parts) {
-            self.may_strand_gpus = true;
-            if self.spares_gpus {
-                return Some(Err(Arc::new(Reason::Soon)));
-            }
         }
         Some(Ok(place))
     }

@@ -79,11 +79,6 @@ impl Plan {
         self.places.len() + self.planned_starts.len()
     }
 
-    /// The GPUs that the placements take. A share counts as one.
-    pub(crate) fn started_gpus(&self) -> usize {
-        self.places.iter().flat_map(|place| &place.parts).map(|part| part.gpu_order.len()).sum()
-    }
-
     /// The carryover to pass to the next cycle. `state` is the state that this plan was made for.
     pub fn carryover(&self, state: &State) -> Arc<Carryover> {
         if self.planned_starts.is_empty() && self.firsts.is_empty() && self.overtaken.is_empty() {

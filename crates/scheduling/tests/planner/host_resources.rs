@@ -2,7 +2,7 @@
 //! 1 TiB unless a test says otherwise.
 
 use scheduling::explain::why::why;
-use scheduling::{Cache, Limits, Reason, plan};
+use scheduling::{Cache, Reason};
 use statemachine::command::{RegisterNode, SetTenant, SubmitJob};
 use statemachine::record::{Part, ShareSize};
 use statemachine::spec::{HostResources, Shape};
@@ -115,47 +115,6 @@ fn a_cpu_only_job_prefers_a_node_without_gpus_to_one_whose_gpus_are_busy() {
     run(&mut site, "default", Shape { cores_per_rank: 90, mem_mib_per_rank: GIB, ..gpus(8) });
     let job = run(&mut site, "default", cpu_job(1, GIB));
     assert_eq!(nodes(&site, job), ["cpu"]);
-}
-
-#[test]
-fn cpu_only_jobs_leave_half_of_a_node_to_gpu_jobs_behind_them_that_can_start() {
-    // The last kind of GPU job cannot start.
-    for (gpu_job, cpu_jobs, gpu_jobs) in [(gpus(1), 6, 8), (gpus(8), 6, 1), (on_nodes(2).gpus(8), 12, 0)] {
-        let mut site = site(1);
-        let other = site.join("n2", hgx("h100"));
-        site.out(other);
-        (0..20).for_each(|_| _ = site.submit(cpu_job(8, GIB), 1, &[]));
-        let behind: Vec<JobId> = (0..8).map(|_| site.submit(gpu_job.clone(), 0, &[])).collect();
-        let started = site.start().len();
-        let with_gpus = behind.iter().filter(|job| !parts(&site, **job).is_empty()).count();
-        assert_eq!((started - with_gpus, with_gpus), (cpu_jobs, gpu_jobs), "{gpu_job:?}");
-    }
-}
-
-#[test]
-fn a_cpu_only_job_keeps_its_planned_start_before_gpu_jobs_unless_it_continues_an_array_of_small_tasks() {
-    for (is_array, cores, keeps_start) in [(false, 96, true), (false, 48, true), (true, 96, true), (true, 48, false)] {
-        // The job is planned for the cores of `first`, and would leave none for its GPUs.
-        let mut site = site(2);
-        let with_gpus = Shape { cores_per_rank: cores, mem_mib_per_rank: GIB, ..gpus(8) };
-        let first = run_on(&mut site, "n1", with_gpus.clone());
-        if cores < 96 {
-            run_on(&mut site, "n1", cpu_job(96 - cores, GIB));
-        }
-        let without_gpus = if is_array {
-            site.submit_array_nice(cpu_job(cores, GIB), (96 / cores + 1).into(), HOUR_MS, -1)
-        } else {
-            run_on(&mut site, "n2", cpu_job(96, GIB));
-            site.submit_limited("default", cpu_job(cores, GIB), 1, &[], HOUR_MS)
-        };
-        site.start();
-        let gpu_job = site.submit_limited("default", with_gpus, 0, &[], HOUR_MS);
-        let limits = Limits { carryover: site.plan().carryover(&site.state), ..Limits::default() };
-        site.finish(first);
-        let next = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
-        let started: Vec<JobId> = next.places.iter().map(|place| site.state.body_id(place.task.job)).collect();
-        assert_eq!(started, [if keeps_start { without_gpus } else { gpu_job }], "{is_array} {cores}");
-    }
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod arrays;
 mod budgets;
 mod cache;
 mod checker;
+mod cpu_job_share;
 mod devices;
 mod domains;
 mod failures;

@@ -46,7 +46,7 @@ plain_fields! {
     plain_policy: SetPolicyRequest, SetPolicy, Policy;
     reservations, aged_after_ms, min_run_ms, preemptions, claim_ms, preempt_grace_ms, turn_gpu_ms, turn_run_ms,
     turn_wait_ms, lease_ms, stall_timeout_ms, stall_startup_ms;
-    optional: checkpoint_size_mib, checkpoint_quota_mib, keep_files_ms
+    optional: checkpoint_size_mib, checkpoint_quota_mib, keep_files_ms, cpu_job_share_ppm
 }
 
 plain_fields! {

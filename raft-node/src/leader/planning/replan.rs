@@ -107,8 +107,6 @@ impl SettledPlan {
         for (task, reason) in &plan.reasons {
             let job = &state.jobs.get(&task.job)?.value;
             match **reason {
-                // The task has room, and yielded it to GPU jobs. The next cycle gives it what they have left.
-                Reason::Soon => return None,
                 Reason::FilesQuota { .. } => {
                     at_files_quota.insert(job.user);
                 }

@@ -39,7 +39,11 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
     if planning.gpu_sharing != state.meta.settings.planning.gpu_sharing {
         state.set_gpu_sharing(planning.gpu_sharing);
     }
+    let changes_share = planning.cpu_job_share_ppm != state.cpu_job_share_ppm();
     state.meta.settings.planning = planning;
+    if changes_share {
+        state.apply_cpu_job_share();
+    }
     state.meta.policy = state.meta.policy.saturating_add(1);
     DONE
 }

@@ -1,15 +1,17 @@
-//! The settings with which a secure cluster starts, and the migration of a site to them at feature level 7.
+//! The settings with which a secure cluster starts, and the migration of a site's settings at feature level 7.
 
 use vocabulary::members::{EVERYONE, UNLISTED, has, is_wildcard};
 
 use crate::command::LEADER_NAME;
 use crate::id::{ReservationId, TenantId};
+use crate::nodes::cpu_job_share::DEFAULT_CPU_JOB_SHARE_PPM;
 use crate::record::{GpuSharing, ReservationPurpose};
 use crate::settings::Planning;
 use crate::state::State;
 
 /// Long enough to save a large model, and as long as a borrower may delay a guarantee.
 const PREEMPT_GRACE_MS: u64 = 5 * 60_000;
+const MAX_LISTED_JOBS: usize = 10;
 
 /// A setting that the migration changes, in the words of an audit record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,13 +60,44 @@ impl State {
 
     /// The settings that raising the cluster to the latest level would change.
     pub fn settings_to_migrate(&self) -> Vec<MigratedSetting> {
-        if self.is_at_latest_level() { Vec::new() } else { self.clone().write_out_access() }
+        if self.is_at_latest_level() { Vec::new() } else { self.clone().change_defaults() }
     }
 
-    pub(in crate::apply) fn migrate_access(&mut self) {
-        for MigratedSetting { subject, change } in self.write_out_access() {
+    pub(in crate::apply) fn migrate_settings(&mut self) {
+        for MigratedSetting { subject, change } in self.change_defaults() {
             self.append_audit_entry(LEADER_NAME, &subject, &change);
         }
+    }
+
+    fn change_defaults(&mut self) -> Vec<MigratedSetting> {
+        let mut changes = self.write_out_access();
+        changes.extend(self.start_cpu_job_share());
+        changes
+    }
+
+    /// Returns the change if it affects a node, with the jobs that could then never start.
+    fn start_cpu_job_share(&mut self) -> Option<MigratedSetting> {
+        let too_large = self.jobs_too_large_for_share(DEFAULT_CPU_JOB_SHARE_PPM);
+        self.meta.settings.planning.cpu_job_share_ppm = Some(DEFAULT_CPU_JOB_SHARE_PPM);
+        if self.nodes.iter().all(|(_, node)| node.value.gpus.is_empty()) {
+            return None;
+        }
+        self.apply_cpu_job_share();
+        self.meta.policy = self.meta.policy.saturating_add(1);
+        let mut change = "cpu-job-share 1 -> 0.5".to_owned();
+        if !too_large.is_empty() {
+            let ids: Vec<String> = too_large.iter().take(MAX_LISTED_JOBS).map(ToString::to_string).collect();
+            let more = if too_large.len() > ids.len() {
+                format!(" and {} more", too_large.len() - ids.len())
+            } else {
+                String::new()
+            };
+            change += &format!(
+                "; too large to start or restart until it is raised, or they are submitted with --exclusive: job {}{more}",
+                ids.join(", ")
+            );
+        }
+        Some(MigratedSetting { subject: "policy".to_owned(), change })
     }
 
     /// Rewrites each list so that it admits the same users under the rules of level 7.

@@ -239,7 +239,7 @@ fn check_part(
     check_epoch(node, part)?;
     check_lease(state, node, (part.node, alloc), task)?;
     if planted(Bug::TrustedPlan) {
-        let empty = fit::alloc_of(node, std::iter::empty(), Vec::new());
+        let empty = fit::alloc_of(node, None, std::iter::empty(), Vec::new());
         return fit::fit(node, &empty, shape, part).map_err(|why| Rejection::new(Code::NoFit, why.to_string()));
     }
     let fits = fit::fit(node, alloc, shape, part).map_err(|why| no_fit(node, &why))?;
@@ -280,9 +280,12 @@ pub(super) fn no_fit(node: &Node, why: &NoFit) -> Rejection {
         NoFit::NotReady(_) => Code::NodeNotReady,
         NoFit::Unhealthy(..) => Code::GpuUnhealthy,
         NoFit::Taken(_) => Code::GpuTaken,
-        NoFit::NotAllowed(_) | NoFit::Shape(_) | NoFit::Devices { .. } | NoFit::Cores { .. } | NoFit::Memory { .. } => {
-            Code::NoFit
-        }
+        NoFit::NotAllowed(_)
+        | NoFit::CpuJobShare { .. }
+        | NoFit::Shape(_)
+        | NoFit::Devices { .. }
+        | NoFit::Cores { .. }
+        | NoFit::Memory { .. } => Code::NoFit,
     };
     Rejection::new(code, format!("node {}: {why}", node.name))
 }

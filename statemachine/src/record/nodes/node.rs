@@ -280,6 +280,18 @@ pub struct Alloc {
     /// The remainder of each shared GPU, by slot.
     #[serde(with = "Extension::<126>")]
     pub shared: BTreeMap<u8, GpuShare>,
+    /// `None` if `cpu-job-share` does not restrict this node.
+    #[serde(with = "Extension::<272>")]
+    pub cpu_jobs: Option<CpuJobs>,
+}
+
+/// What the parts without GPUs hold together on a GPU node, and the most that they may.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CpuJobs {
+    pub cores: u32,
+    pub mem_mib: u64,
+    pub max_cores: u32,
+    pub max_mem_mib: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -35,6 +35,10 @@ pub(super) fn records(golden: &mut Golden) {
     let gpus = vec![GpuUuid([4; 16])];
     golden.record("part_view.share", &PartView { node: NodeId(1), first_rank: 0, ranks: 1, gpus, share_milli: 250 });
     golden.record("past_part.share", &PastPart { share_milli: 250, ..commands::past_part() });
+    let cpu_jobs = Some(crate::record::CpuJobs { cores: 1, mem_mib: 2, max_cores: 3, max_mem_mib: 4 });
+    golden.record("alloc.cpu_jobs", &Alloc { cpu_jobs, ..samples::alloc() });
+    golden.record("planning.cpu_job_share", &Planning { cpu_job_share_ppm: Some(5), ..Planning::default() });
+    golden.record("set_policy.cpu_job_share", &SetPolicy { cpu_job_share_ppm: Some(5), ..SetPolicy::default() });
     golden.record("planning.gpu_sharing", &Planning { gpu_sharing: GpuSharing::SameUser, ..Planning::default() });
     golden.record("set_policy.gpu_sharing", &SetPolicy { gpu_sharing: Some(GpuSharing::Off), ..SetPolicy::default() });
 }

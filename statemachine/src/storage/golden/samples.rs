@@ -332,6 +332,7 @@ pub(super) fn alloc() -> Alloc {
         orphans: vec![Orphan { token: Token(4), job: JobId(3), gpus: 4, devices: Devices::default() }],
         devices_free: Devices::default(),
         shared: Default::default(),
+        cpu_jobs: None,
     }
 }
 

@@ -18,6 +18,7 @@ use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::output::humanize::spelled;
 use crate::output::{self, Format};
+use crate::values::percent;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -97,6 +98,9 @@ fn show(global: &Global) -> Outcome {
                 ),
             }
             println!("GPU sharing   {}", policy.gpu_sharing);
+            if let Some(ppm) = policy.cpu_job_share_ppm {
+                println!("CPU-only jobs at most {} of a GPU node's cores and memory", percent(ppm));
+            }
             let class = policy.default_priority_class.as_str();
             println!("Priority      {} by default", if class.is_empty() { "no class" } else { class });
             match policy.max_priority {

@@ -15,6 +15,7 @@ use crate::values::{
 };
 
 const HOUR_MS: u64 = 3_600_000;
+const WHOLE_PPM: u64 = 1_000_000;
 
 /// A flag for each setting of the request `R`.
 #[derive(Debug)]
@@ -81,7 +82,7 @@ pub(crate) fn export<R: Settings>(request: &R) -> Value {
 fn parse(syntax: Syntax, flag: &str, text: &str) -> Result<Value, Failure> {
     use Syntax::*;
     Ok(match (syntax, text) {
-        (Url | CountLimit | SizeLimit | Budget, "none") | (Priority, "none" | "any") => Value::Null,
+        (Url | Fraction | CountLimit | SizeLimit | Budget, "none") | (Priority, "none" | "any") => Value::Null,
         (OptionalTime, "none" | "0") | (TimeOrNever, "none" | "never") => json!(0),
         (Counts, "none") => json!({}),
         (Word | Name | Url, _) => json!(text),
@@ -90,6 +91,7 @@ fn parse(syntax: Syntax, flag: &str, text: &str) -> Result<Value, Failure> {
         (Switch, _) => json!(text == "true"),
         (Number | CountLimit, _) => json!(number(flag, text)?),
         (Percent, _) => json!(share_ppm(flag, text)?),
+        (Fraction, _) => json!(fraction_ppm(flag, text)?),
         (Priority, _) => json!(priority(flag, text)?),
         (SizeLimit, _) if text.trim_end_matches(char::is_alphabetic) == "0" => json!(0),
         (SizeLimit, _) => json!(size_mib(flag, text)?),
@@ -115,6 +117,7 @@ fn format(syntax: Syntax, value: Value) -> Option<Value> {
         }
         (SizeLimit, Some(mib)) => json!(spelled_mib(mib)),
         (Budget, Some(ms)) => quotient(ms, HOUR_MS),
+        (Fraction, Some(ppm)) => quotient(ppm, WHOLE_PPM),
         (Percent, Some(ppm)) => json!(format!("{}%", ppm as f64 / 10_000.0)),
         (TimeOrNever, Some(ms)) => json!(or_never(ms)),
         (TimeLimit | OptionalTime | Time | TimeWithUnit | TimeOrZero | Lease | StallTimeout, Some(ms)) => {
@@ -137,6 +140,13 @@ fn priority(flag: &str, text: &str) -> Result<i32, Failure> {
     let invalid =
         || Failure::usage(format!("{flag} {text:?} is not a valid priority")).advise("use an integer, or none");
     text.parse().map_err(|_| invalid())
+}
+
+fn fraction_ppm(flag: &str, text: &str) -> Result<u64, Failure> {
+    match text.parse::<f64>() {
+        Ok(fraction) if (0.0..=1.0).contains(&fraction) => Ok((fraction * WHOLE_PPM as f64).round() as u64),
+        _ => Err(Failure::usage(format!("{flag} {text:?} is not a fraction from 0 to 1")).advise("for example, 0.5")),
+    }
 }
 
 /// `5000`, `0.5`, `5000h`.
@@ -209,7 +219,7 @@ mod tests {
         );
         check::<SetPolicyRequest>(
             "preemptions preempt-grace max-priority upload-size upload-files upload-quota checkpoint-size
-             checkpoint-quota",
+             checkpoint-quota cpu-job-share",
         );
     }
 

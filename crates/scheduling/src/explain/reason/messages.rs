@@ -15,7 +15,10 @@ impl fmt::Display for Reason {
         match self {
             Reason::NoNodes => f.write_str("no node has joined the cluster"),
             Reason::NoSuchGpuType { wanted, present } => no_such_type(f, wanted, present),
-            Reason::Never { needs, lack } => never(f, needs, lack),
+            Reason::Never { needs, lack } => {
+                never(f, needs, lack)?;
+                write_cpu_job_share(f, needs)
+            }
             // Counts would not help a user who took a constraint for a GPU type.
             Reason::Constraint {
                 needs: Requirements { allowed: Some((0, _)), .. },
@@ -87,11 +90,13 @@ impl fmt::Display for Reason {
             Reason::CoresBusy { needs, ready, best, away } => {
                 write!(f, "needs {}; {}", needs.and(&needs.cores()), ready_now(needs, *ready, "the cores"))?;
                 write!(f, "{} has {} cores free", candidate(*ready, best), best.has)?;
+                write_cpu_job_share(f, needs)?;
                 write_away(f, *away)
             }
             Reason::MemBusy { needs, ready, best, away } => {
                 write!(f, "needs {}; {}", needs.and(&needs.memory()), ready_now(needs, *ready, "the memory"))?;
                 write!(f, "{} has {} free", candidate(*ready, best), memory_available(best.has))?;
+                write_cpu_job_share(f, needs)?;
                 write_away(f, *away)
             }
             Reason::LeasesFull { needs, limit } => {
@@ -271,6 +276,18 @@ fn no_such_type(f: &mut fmt::Formatter<'_>, wanted: &[String], present: &[String
         }
         (wanted, present) => {
             write!(f, "needs {} GPUs; the cluster has {}", wanted.join(" or "), present.join(", "))
+        }
+    }
+}
+
+/// Continues a sentence about what a node has.
+fn write_cpu_job_share(f: &mut fmt::Formatter<'_>, needs: &Requirements) -> fmt::Result {
+    match needs.cpu_job_share_ppm {
+        None => Ok(()),
+        Some(0) => f.write_str(", since cpu-job-share keeps jobs without GPUs off GPU nodes"),
+        Some(ppm) => {
+            let percent = f64::from(ppm) / 10_000.0;
+            write!(f, ", since cpu-job-share limits jobs without GPUs to {percent}% of a GPU node")
         }
     }
 }

@@ -268,6 +268,8 @@ pub struct Requirements {
     pub allowed: Option<(u32, u32)>,
     /// The reservation to which the job is restricted; empty = none.
     pub inside: String,
+    /// Set if `cpu-job-share` is the obstacle. `ClosestNode::has` is then what the share leaves.
+    pub cpu_job_share_ppm: Option<u32>,
 }
 
 /// The node that is closest to fitting, and how much it has of the scarce resource.
@@ -423,6 +425,15 @@ impl Reason {
             }
             Reason::Constraint { short, .. } if !short.is_empty() => {
                 return "request fewer resources, or choose other nodes";
+            }
+            Reason::Never { needs, .. } if needs.cpu_job_share_ppm == Some(0) => {
+                return "request a GPU, or ask an operator to raise cpu-job-share";
+            }
+            Reason::Never { needs, .. } if needs.cpu_job_share_ppm.is_some() => {
+                return "request less, take whole nodes with --exclusive, or ask an operator to raise cpu-job-share";
+            }
+            Reason::CoresBusy { needs, .. } | Reason::MemBusy { needs, .. } if needs.cpu_job_share_ppm.is_some() => {
+                return "wait for other jobs without GPUs to end, or request less";
             }
             Reason::GpusBusy { needs, .. } | Reason::CoresBusy { needs, .. } | Reason::MemBusy { needs, .. }
                 if needs.whole_nodes =>

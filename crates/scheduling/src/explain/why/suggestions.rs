@@ -262,6 +262,9 @@ fn smaller_requests(state: &State, shape: &Shape, reason: &Reason) -> Vec<(Strin
     if shape.host == HostResources::Whole {
         smaller.push(("no --exclusive".to_owned(), Shape { host: HostResources::UpTo, ..shape.clone() }));
     }
+    if matches!(reason, Reason::Never { needs, .. } if needs.cpu_job_share_ppm > Some(0)) {
+        smaller.push(("--exclusive".to_owned(), Shape { host: HostResources::Whole, ..shape.clone() }));
+    }
     // A job that takes whole nodes waits for all their cores, whatever it requests.
     if cores > 0 && (shape.host != HostResources::Whole || reason.is_infeasible()) {
         let each = u16::try_from(cores).unwrap_or(u16::MAX);

@@ -19,6 +19,7 @@ use crate::auth::rbac::{DEFAULT_ROLE_KEY, ROOT};
 use crate::command::context::{Ctx, DONE};
 use crate::command::{ApplySite, Code, Command, Rejection, Reply, SetPriority, SetTenant, Site};
 use crate::id::TenantId;
+use crate::nodes::cpu_job_share::DEFAULT_CPU_JOB_SHARE_PPM;
 use crate::record::{JobDefaults, Person, Role};
 use crate::settings::Planning;
 use crate::state::State;
@@ -87,6 +88,9 @@ impl State {
             }
             if next.meta.level >= 6 {
                 defaults.uploads.raise();
+            }
+            if next.meta.level >= 7 {
+                defaults.cpu_job_share_ppm = Some(DEFAULT_CPU_JOB_SHARE_PPM);
             }
             if next.is_closed_by_default() {
                 defaults.restrict_users();
