@@ -54,6 +54,18 @@ fn the_manuals_slurm_import_example_runs_as_written() {
     shell(&cluster, apply);
     let output = shell(&cluster, submit);
     assert!(output.ends_with(blocks("first.out")[0]), "{output}");
+
+    // The QOS `normal` allows a user 8 GPUs, and `spot` any number for 12 hours.
+    let submit = |flags: &str| {
+        let words = format!("submit -o json --hold --wait-for-nodes --tenant vision --partition gpu {flags} -- true");
+        cluster.ares(&Vec::from_iter(words.split(' ')))
+    };
+    submit("--gpus 8").ok();
+    submit("--nodes 2 --gpus-per-node 8 --priority-class spot --time-limit 12h").ok();
+    let refusal = submit("--nodes 2 --gpus-per-node 8");
+    assert!(["NEVER_FITS", "RULE_REFUSED"].iter().any(|code| refusal.err.contains(code)), "{refusal:?}");
+    submit("--priority-class spot --time-limit 13h").says(&["RULE_REFUSED"]);
+    cluster.ares(&["cancel", "--user", "*"]).ok();
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::iter::successors;
 use super::names;
 use super::priorities::QosTable;
 use super::record::{Kind, Record, Setting, of_kind};
+use super::rules::Scope;
 use crate::exit::Failure;
 
 pub(super) const ROOT: &str = "root";
@@ -26,6 +27,7 @@ pub(super) struct Account<'a> {
     pub tenant: String,
     /// In Ares, where the root account is a tenant beside the others, for its own users.
     pub parent: Option<usize>,
+    pub children: Vec<usize>,
     slurm_parent: Option<usize>,
     /// Empty if only a partition names the account.
     pub records: Vec<&'a Record>,
@@ -40,6 +42,18 @@ pub(super) struct Association<'a> {
     pub layers: Vec<&'a Record>,
     /// The QOS that it may use.
     pub qos: BTreeSet<String>,
+}
+
+impl<'a> Association<'a> {
+    /// `None` for future users, and for a name that Ares does not accept.
+    pub fn user_name(&self) -> Option<&'a str> {
+        self.user.map(Record::name).filter(|name| names::is_user_name(name))
+    }
+
+    /// Slurm's name for the only partition that it is for.
+    pub fn partition(&self) -> Option<&'a str> {
+        self.user?.get("partition")?.items().next()
+    }
 }
 
 impl<'a> Accounts<'a> {
@@ -74,9 +88,13 @@ impl<'a> Accounts<'a> {
         if let Some(deepest) = parent.filter(|parent| self.ancestry(*parent).count() == MAX_TENANT_DEPTH) {
             parent = self.list[deepest].parent;
         }
-        self.index.insert(name.to_lowercase(), self.list.len());
+        let index = self.list.len();
+        if let Some(parent) = parent {
+            self.list[parent].children.push(index);
+        }
+        self.index.insert(name.to_lowercase(), index);
         self.list.push(Account { name: name.to_lowercase(), parent, slurm_parent, ..Account::default() });
-        self.list.len() - 1
+        index
     }
 
     fn name_tenants(&mut self) {
@@ -95,12 +113,11 @@ impl<'a> Accounts<'a> {
 
     fn associate(&mut self, qos: &QosTable) {
         let has_dump = self.first_record().is_some();
-        let parents: BTreeSet<usize> = self.list.iter().filter_map(|account| account.parent).collect();
         for (index, account) in self.list.iter().enumerate() {
             let mut chain: Vec<usize> = successors(Some(index), |it| self.list[*it].slurm_parent).collect();
             chain.reverse();
             let inherited: Vec<&Record> = chain.iter().flat_map(|it| &self.list[*it].records).copied().collect();
-            let future_user = (account.users.is_empty() && !parents.contains(&index)).then_some(None);
+            let future_user = (account.users.is_empty() && account.children.is_empty()).then_some(None);
             for user in account.users.iter().copied().map(Some).chain(future_user) {
                 let layers: Vec<&Record> = inherited.iter().copied().chain(user).collect();
                 self.associations.push(Association {
@@ -129,6 +146,11 @@ impl<'a> Accounts<'a> {
 
     pub fn is_within(&self, index: usize, ancestor: usize) -> bool {
         self.ancestry(index).any(|above| above == ancestor)
+    }
+
+    pub fn scope_of_own_jobs(&self, index: usize) -> Scope {
+        let subtenants = self.list[index].children.iter().map(|child| self.list[*child].tenant.as_str()).collect();
+        Scope::of_tenant_alone(&self.list[index].tenant, &subtenants)
     }
 
     /// The names of these tenants, except those that are below another one.

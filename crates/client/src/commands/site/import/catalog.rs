@@ -1,5 +1,6 @@
 //! The verdicts on the settings that have no translation.
 
+use super::limits::Limit;
 use super::record::{Kind, Record, Setting, Verdict};
 
 struct Rule {
@@ -28,15 +29,17 @@ const EXACT_MEMORY: &str = "A job's memory limit is exactly its --mem, without s
 const DISCOVERED: &str = "The agent discovers the hardware.";
 const DESCRIPTIVE: &str = "They only describe an object.";
 const DRAIN: &str = "A node takes jobs as soon as its agent joins. Use `ares node drain`.";
+const PER_NODE: &str = "A rule bounds a whole job, or its share per GPU. Set cores, mem, cores-per-gpu or mem-per-gpu \
+    in its require.";
 pub(super) const DEFAULT_MEMORY_NOTE: &str = "A job that requests no memory reserves its GPUs' share of the node's, or \
-    down to half on a busy node. Without GPUs it reserves 1 GiB per process. For a fixed amount per job, set mem in \
-    [defaults].";
+    down to half on a busy node. Without GPUs it reserves 1 GiB per process. For a fixed amount, set mem, mem-per-gpu \
+    or mem-per-core in a rule's default.";
 pub(super) const NO_X11: &str = "There is no X11 forwarding. Reach a notebook or a VNC server with `ares forward`.";
 pub(super) const CONFINED_NOTE: &str =
     "An agent that runs as root confines every job to its cores and GPUs, and kills one that exceeds its --mem.";
 
 const CLUSTER: &[Rule] = &[
-    irrelevant("PriorityType DefMemPerNode KillWait PreemptExemptTime Licenses AccountingStorageEnforce", UNUSED),
+    irrelevant("PriorityType MaxArraySize KillWait PreemptExemptTime Licenses AccountingStorageEnforce", UNUSED),
     irrelevant(
         "ClusterName SlurmctldHost SlurmctldAddr ControlMachine ControlAddr BackupController BackupAddr SlurmUser \
          SlurmdUser SlurmctldPort SlurmdPort SrunPortRange SchedulerPort SlurmctldPidFile SlurmdPidFile \
@@ -103,7 +106,7 @@ const CLUSTER: &[Rule] = &[
          PrioritySiteFactorPlugin FairShareDampeningFactor",
         OFF,
         "There are no weighted factors. Tenants go by fair share, and their jobs by priority and then by waiting time. \
-         See weight of a tenant, and aged-after in [policy].",
+         See weight of a tenant, across-tenants of a class, and aged-after in [policy].",
     ),
     lost("PriorityDecayHalfLife", &["7-0", "7-00", "7-00:00:00"], "Past usage always has a half-life of seven days."),
     lost("PriorityUsageResetPeriod", &["none", "monthly"], "Usage decays instead, and budgets renew each month."),
@@ -127,7 +130,7 @@ const CLUSTER: &[Rule] = &[
     lost(
         "JobSubmitPlugins CliFilterPlugins PlugStackConfig",
         OFF,
-        "There are no plugins. Use [defaults], the limits of tenants, and ignore-options in /etc/ares/slurm.toml. \
+        "There are no plugins. Use [rules], [defaults], and ignore-options in /etc/ares/slurm.toml. \
          The container options of Pyxis are built in.",
     ),
     lost("MailProg MailDomain", &[], "Set mail-program in /etc/ares/server.toml on every replica."),
@@ -156,7 +159,6 @@ const CLUSTER: &[Rule] = &[
     lost("RequeueExitHold", &[], "The script can run scontrol requeuehold $SLURM_JOB_ID."),
     lost("JobFileAppend", &["0"], "Pass --open-mode=append, or set SBATCH_OPEN_MODE."),
     lost("KillOnBadExit WaitTime", OFF, "Pass --kill-on-bad-exit or --wait to srun."),
-    lost("MaxArraySize", &[], "An array can have millions of tasks. Use limit-jobs-per-user of a tenant."),
     lost(
         "PropagateResourceLimits PropagateResourceLimitsExcept PropagatePrioProcess UsePAM VSizeFactor",
         OFF,
@@ -172,13 +174,8 @@ const CLUSTER: &[Rule] = &[
 
 /// Set for the cluster, or for a partition.
 const CLUSTER_OR_PARTITION: &[Rule] = &[
-    irrelevant("DefCpuPerGPU", UNUSED),
-    lost("DefMemPerCPU DefMemPerGPU DefMemPerNode", OFF, DEFAULT_MEMORY_NOTE),
-    lost(
-        "MaxMemPerCPU MaxMemPerNode MaxCPUsPerNode MaxCPUsPerSocket MaxNodes",
-        OFF,
-        "The size of one job is not limited. Use limit-gpus-per-user, limit-cores or limit-mem of a tenant.",
-    ),
+    irrelevant("DefCpuPerGPU DefMemPerCPU DefMemPerGPU DefMemPerNode", UNUSED),
+    lost("MaxMemPerCPU MaxMemPerNode MaxCPUsPerNode MaxCPUsPerSocket", OFF, PER_NODE),
     lost("OverTimeLimit", &["0"], "A job is stopped at its time limit. Use kill-grace in [defaults]."),
     irrelevant("DisableRootJobs", "Root's jobs run only on agents with allow-root-jobs."),
 ];
@@ -205,15 +202,22 @@ const NODE: &[Rule] = &[
     lost("State", &["unknown", "idle", "up"], DRAIN),
     lost("Weight", &["1"], "Ares chooses nodes by fit and topology. Keep jobs off a node with a partition."),
     lost(
-        "CoreSpecCount CpuSpecList MemSpecLimit RestrictedCoresPerGPU CpuBind",
+        "CoreSpecCount CpuSpecList",
         OFF,
-        "The agent has no such setting. Leave headroom with cores and mem in [defaults].",
+        "A node offers all CPUs that its agent may run on. To keep some back, set CPUAffinity= in the agent's unit.",
     ),
+    lost(
+        "MemSpecLimit",
+        OFF,
+        "A node keeps back 1/32 of its memory, and at most 8 GiB. To keep more, set MemoryMax= in the agent's unit.",
+    ),
+    lost("RestrictedCoresPerGPU", OFF, "To keep cores for GPU jobs, set cpu-job-share in [policy]."),
+    lost("CpuBind", OFF, "Jobs are pinned to their cores, and tasks are not pinned within them."),
     lost("Topology", &[], "Give nodes the labels block, rack and switch."),
 ];
 
 const PARTITION: &[Rule] = &[
-    irrelevant("PartitionName Nodes Default MaxTime DefaultTime AllowAccounts DenyAccounts", UNUSED),
+    irrelevant("PartitionName Nodes Default MaxTime DefaultTime MaxNodes MinNodes AllowAccounts DenyAccounts", UNUSED),
     irrelevant("SelectTypeParameters LLN CpuBind Topology", "They tune Slurm's scheduler."),
     lost(
         "AllowGroups AllocNodes RootOnly ReqResv",
@@ -221,12 +225,13 @@ const PARTITION: &[Rule] = &[
         "This restriction is gone. Put the users who may use the partition in a tenant, and list it in the partition's \
          tenants.",
     ),
-    lost("AllowQos DenyQos", &["all"], "Any class works in any partition. Set tenants of the class or partition."),
-    lost("QOS", &["n/a"], "Only the MaxWall of a partition's QOS is imported. Set other limits on tenants."),
+    lost("AllowQos DenyQos", &["all"], "The partition admits every class. Import the QOS with --qos."),
+    lost("QOS", &["n/a"], "The limits of this QOS are missing. Import them with --qos."),
     lost(
         "Priority PriorityTier PriorityJobFactor",
         &["1"],
-        "Partitions have no priority. Use a priority class, or give the nodes' owners a guarantee in their tenant.",
+        "Only classes have a priority, and a job has one. Give the partition's jobs a class with across-tenants, by a \
+         rule's default, or give the partition owners.",
     ),
     lost("State Alternate", &["up"], "A partition is always up. Delete it from this file, or drain its nodes."),
     lost("Hidden", OFF, "All users see every partition. Its tenants decide who can use it."),
@@ -235,7 +240,6 @@ const PARTITION: &[Rule] = &[
         OFF,
         "Jobs share nodes, but never cores. They can request whole nodes with --exclusive, or a part of a GPU.",
     ),
-    lost("MinNodes", &["0", "1"], "A job can be of any size. Restrict the partition with its tenants."),
     lost("TRESBillingWeights", &[], "Fair share counts a tenant's dominant resource, and a budget counts GPU hours."),
     lost("SuspendTime SuspendTimeout ResumeTimeout PowerDownOnIdle", OFF, "Ares does not power nodes off or on."),
 ];
@@ -258,14 +262,7 @@ const CGROUP: &[Rule] = &[
     lost("ConstrainSwapSpace", &["yes"], EXACT_MEMORY),
 ];
 
-const ACCOUNT: &[Rule] = &[
-    irrelevant("Name Fairshare", UNUSED),
-    lost(
-        "GrpTRES GrpSubmit",
-        NO_LIMIT,
-        "Only tenants have limits: limit-gpus, limit-cores, limit-mem and max-pending.",
-    ),
-];
+const ACCOUNT: &[Rule] = &[irrelevant("Name Fairshare", UNUSED)];
 
 const USER: &[Rule] = &[
     irrelevant("Coordinator", UNUSED),
@@ -275,26 +272,25 @@ const USER: &[Rule] = &[
         &["1", "parent", "2147483647"],
         "The users of a tenant have equal shares. For another weight, give the user a subtenant.",
     ),
-    lost("Partition", &[], "The user can use all of the tenant's partitions. Set the tenants of each partition."),
+    lost(
+        "Partition",
+        &[],
+        "The user can use all of the tenant's partitions. Require a partition in a rule on the user.",
+    ),
     lost("DefaultWCKey WCKeys", &[], "There are no WCKeys. Use subtenants, or the labels of jobs."),
-    lost("GrpTRES", NO_LIMIT, "A tenant limits only each user's GPUs and jobs. Give the user a subtenant with limits."),
 ];
 
 const QOS: &[Rule] = &[
     irrelevant("Priority Preempt ID", UNUSED),
     lost("PreemptExemptTime", &["00:00:00", "0", "-1"], "Set min-run in [policy], for all classes."),
-    lost("Flags", &["denyonlimit"], "A priority class has no flags. The limits of the job's tenant always apply."),
+    irrelevant("Flags", UNUSED),
     lost(
         "UsageFactor",
         &["1", "1.0", "1.00", "1.000000"],
         "Usage counts the same in every class. Use tenants' weights.",
     ),
-    lost("UsageThres UsageThreshold LimitFactor", &["-1"], "A tenant's limits are the same in every class."),
-    lost(
-        "GrpTRES GrpSubmit MaxTRESPA MaxJobsPA MaxSubmitPA MaxTRESPU MaxJobsPU MaxSubmitPU",
-        NO_LIMIT,
-        "A priority class has no limits. Set limit-gpus, limit-cores, limit-mem or a limit per user on its tenants.",
-    ),
+    lost("UsageThres UsageThreshold", &["-1"], "A class is open whatever a user's share. Cap its use with a rule."),
+    lost("LimitFactor", &["-1"], "Limits are not scaled by class. Give the class a rule with its own limits."),
 ];
 
 /// Set for an account, a user or a QOS.
@@ -304,26 +300,23 @@ const ACCOUNTING: &[Rule] = &[
     lost("DefaultQOS", &["normal"], "Set default-priority-class of the tenant."),
     lost("Priority", OFF, "Set default-priority-class or weight of the tenant."),
     lost(
-        "MaxJobs MaxSubmit MaxWall GrpJobs",
+        "GrpTRES GrpNodes MaxTRESPA MaxTRESPU",
         NO_LIMIT,
-        "Set limit-jobs-per-user, max-pending-per-user or max-limit of the tenant, or limit its GPUs.",
+        "A cap counts only GPUs, cores, memory and jobs. Cap one of those in a rule.",
     ),
+    lost("MaxTRES MinTRES", NO_LIMIT, "A rule bounds only a job's GPUs, cores, memory, nodes and time."),
+    lost("MaxTRESPerNode", NO_LIMIT, PER_NODE),
     lost(
-        "MaxTRES MaxTRESPerNode MaxNodes MaxNodesPerJob MaxCPUs MaxCPUsPerJob GrpNodes MinTRES MinTRESPerJob",
-        NO_LIMIT,
-        "The size of one job is not limited. Use limit-gpus-per-user, limit-cores or limit-mem of a tenant.",
-    ),
-    lost(
-        "GrpTRESMins GrpTRESRunMins GrpWall GrpCPUMins GrpCPURunMins MaxTRESMins MaxTRESMinsPerJob MaxTRESRunMins \
+        "GrpTRESMins GrpTRESRunMins GrpWall GrpCPUMins GrpCPURunMins MaxTRESMins MaxTRESRunMins \
          MaxTRESRunMinsPA MaxTRESRunMinsPU MaxTRESRunMinsPerAccount MaxTRESRunMinsPerUser MaxCPUMins MaxCPUMinsPerJob",
         NO_LIMIT,
-        "Only a tenant's GPU hours per month can be limited, with its budget.",
+        "Only GPU hours can be limited: a tenant's per month with its budget, and a job's with gpu-time in a rule.",
     ),
     lost(
         "GrpJobsAccrue MaxJobsAccrue MaxJobsAccruePA MaxJobsAccruePU MaxJobsAccruePerAccount MaxJobsAccruePerUser \
          MinPrioThreshold MinPrioThresh",
         NO_LIMIT,
-        "All pending jobs age. Limit their number with max-pending-per-user of the tenant.",
+        "All pending jobs age. Limit their number with pending in a rule.",
     ),
 ];
 
@@ -360,6 +353,11 @@ pub(super) fn knows_cluster_setting(record: &Record) -> bool {
 /// Gives a verdict to each setting that has none yet.
 pub(super) fn judge_remaining(record: &Record) {
     for setting in record.settings.iter().filter(|setting| setting.findings().is_empty()) {
+        // A limit that became no rule binds no job.
+        if [Kind::Account, Kind::User, Kind::Qos].contains(&record.kind) && Limit::of(setting).is_some() {
+            setting.irrelevant(UNUSED);
+            continue;
+        }
         match find_rule(record.kind, setting) {
             None => setting.note(Verdict::Unknown, "Check their spelling, and whether they are on the right line."),
             Some(rule) if rule.verdict == Verdict::Lost && is_harmless(rule, setting) => setting.irrelevant(HARMLESS),

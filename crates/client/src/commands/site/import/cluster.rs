@@ -5,13 +5,38 @@ use serde_json::{Value, json};
 use vocabulary::site::{DEFAULTS, LICENSES, POLICY};
 
 use super::accounts::Accounts;
+use super::limits::{Bound, Limit, Quantity};
 use super::record::{Kind, Record, Setting, effective, of_kind};
-use super::{catalog, implied, names, values};
-use crate::values::spelled_mib;
+use super::rules::{Rules, Scope};
+use super::{catalog, names, values};
 
 /// A quarter of the default lease.
 const MAX_KILL_GRACE_S: u64 = 225;
 const MAX_MIN_RUN_MS: u64 = 31 * 86_400_000;
+
+/// A term of Slurm's priority that can outweigh fair share.
+#[derive(Clone, Copy)]
+pub(super) enum Factor {
+    Qos,
+    Partition,
+}
+
+impl Factor {
+    fn weight_id(self) -> &'static str {
+        match self {
+            Self::Qos => "priorityweightqos",
+            Self::Partition => "priorityweightpartition",
+        }
+    }
+
+    /// The flag with which Slurm does not divide it by the highest value.
+    fn unscaled_flag(self) -> &'static str {
+        match self {
+            Self::Qos => "no_normal_qos",
+            Self::Partition => "no_normal_part",
+        }
+    }
+}
 
 pub(super) struct Cluster<'a> {
     records: Vec<&'a Record>,
@@ -40,6 +65,29 @@ impl<'a> Cluster<'a> {
         self.get("preempttype").is_some_and(|setting| setting.is(&["preempt/qos"]))
     }
 
+    pub fn preempts_by_partition(&self) -> bool {
+        self.get("preempttype").is_some_and(|setting| setting.is(&["preempt/partition_prio"]))
+    }
+
+    /// Whether a lead of `gap` in a factor is worth at least all of fair share, which ranges from 0 to its weight.
+    pub fn outranks_fair_share(&self, factor: Factor, gap: u64, highest: u64) -> bool {
+        if self.get("prioritytype").is_some_and(|setting| setting.is(&["priority/basic"])) {
+            return false;
+        }
+        let weight = |id: &str| u128::from(self.get(id).and_then(|it| values::parse_count(&it.value)).unwrap_or(0));
+        let flags = self.get("priorityflags");
+        let is_unscaled = flags.is_some_and(|it| it.has_item("no_normal_all") || it.has_item(factor.unscaled_flag()));
+        let scale = if is_unscaled { 1 } else { u128::from(highest) };
+        let lead = weight(factor.weight_id()) * u128::from(gap);
+        lead > 0 && lead >= weight("priorityweightfairshare") * scale
+    }
+
+    pub fn note_weight_translated(&self, factor: Factor) {
+        if let Some(setting) = self.get(factor.weight_id()) {
+            setting.translated("across-tenants of the priority classes that it puts before or behind fair share");
+        }
+    }
+
     /// Without this plugin, Slurm ignores the constraints in cgroup.conf.
     pub fn cgroup_plugin(&self) -> Option<&'a Setting> {
         self.get("taskplugin").filter(|setting| setting.value.to_ascii_lowercase().contains("cgroup"))
@@ -56,12 +104,7 @@ impl<'a> Cluster<'a> {
         setting.inspect(|setting| setting.translated("interactive-step in slurm.toml")).is_some()
     }
 
-    /// Reports the default cores of a job, and how jobs are confined.
-    pub fn report_job_resources(&self, records: &[Record]) {
-        let default_cores = records.iter().filter(|record| record.kind != Kind::Implied);
-        for setting in default_cores.filter_map(|record| record.get("defcpupergpu")) {
-            setting.lost(implied::default_cores_note(records));
-        }
+    pub fn report_confinement(&self, records: &[Record]) {
         let cgroup: Vec<&Record> = of_kind(records, Kind::Cgroup).collect();
         if let Some(plugin) = self.cgroup_plugin().filter(|_| cgroup.is_empty()) {
             plugin.lost("The limits that this plugin enforces are in cgroup.conf. Copy that beside slurm.conf.");
@@ -85,11 +128,12 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    pub fn translate(&self, accounts: &Accounts, site: &mut Value) {
+    pub fn translate(&self, accounts: &Accounts, rules: &mut Rules, site: &mut Value) {
         // As in Slurm, users get a higher priority only through a QOS.
         site[POLICY]["max-priority"] = json!(0);
         self.queue_order(site);
-        self.job_defaults(site);
+        self.set_kill_grace(site);
+        self.limit_arrays(rules);
         self.min_run(site);
         self.licenses(site);
         self.accounting(accounts);
@@ -102,13 +146,17 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn job_defaults(&self, site: &mut Value) {
-        if let Some(setting) = self.get("defmempernode").filter(|setting| !setting.is(&["0"]))
-            && let Some(mib) = values::memory_mib(setting)
+    fn limit_arrays(&self, rules: &mut Rules) {
+        if let Some(setting) = self.get("maxarraysize")
+            && let Some(size) = values::count(setting)
         {
-            site[DEFAULTS]["mem"] = json!(spelled_mib(mib));
-            setting.translated("mem in [defaults], which is per rank for a native job");
+            // 0 disables arrays, but not other jobs.
+            let limit = Limit { bound: Bound::Max, quantity: Quantity::Tasks };
+            rules.add_limit(&Scope::all(), &limit, size.max(1), &[setting]);
         }
+    }
+
+    fn set_kill_grace(&self, site: &mut Value) {
         if let Some(setting) = self.get("killwait")
             && let Some(seconds) = values::count(setting)
         {

@@ -9,6 +9,8 @@ use super::record::{Kind, Record, Setting, effective, of_kind};
 use super::{catalog, nodes, values};
 
 const DEFAULT_MEMORY: [&str; 3] = ["defmempercpu", "defmempergpu", "defmempernode"];
+const CPU_JOBS_NOTE: &str = "Jobs without GPUs together hold at most half of a GPU node's cores and memory. To let them \
+    fill it, set cpu-job-share in [policy] to 1.";
 
 pub(super) fn record(file: String, records: &[Record]) -> Record {
     let cluster = Cluster::new(records);
@@ -25,6 +27,9 @@ pub(super) fn record(file: String, records: &[Record]) -> Record {
     };
     if !is_set("defcpupergpu") && !cores_per_gpu(records).is_empty() {
         lost("DefCpuPerGPU", "one CPU per task", &default_cores_note(records));
+    }
+    if !cores_per_gpu(records).is_empty() {
+        lost("MaxCPUsPerNode", "unlimited", CPU_JOBS_NOTE);
     }
     if !DEFAULT_MEMORY.into_iter().any(is_set) {
         lost("DefMemPerNode", "unlimited", catalog::DEFAULT_MEMORY_NOTE);
@@ -44,12 +49,12 @@ pub(super) fn record(file: String, records: &[Record]) -> Record {
 }
 
 /// What a GPU job gets in Ares if it requests no cores.
-pub(super) fn default_cores_note(records: &[Record]) -> String {
+fn default_cores_note(records: &[Record]) -> String {
     let shares: Vec<String> = cores_per_gpu(records).into_iter().flatten().map(|cores| cores.to_string()).collect();
     let here = if shares.is_empty() { String::new() } else { format!(" (here {} per GPU)", shares.join(" or ")) };
     format!(
         "A GPU job that requests no cores gets its GPUs' share of the node{here}, or down to half on a busy node. For \
-         a fixed number per job, set cores in [defaults]."
+         a fixed number, set cores or cores-per-gpu in a rule's default."
     )
 }
 

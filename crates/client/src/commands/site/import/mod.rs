@@ -3,22 +3,27 @@
 //! `conf` and `sacctmgr` read the files into records of settings. The other modules translate them, and note on each
 //! setting what became of it. `catalog` judges the settings that they leave, so `report` lists every one.
 
+mod account_limits;
 mod accounts;
 mod catalog;
 mod cluster;
 mod conf;
 mod implied;
+mod job_defaults;
 mod limits;
 mod names;
 mod nodes;
 mod partitions;
 mod priorities;
+mod qos_limits;
 mod record;
 mod report;
+mod rules;
 mod sacctmgr;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod tiers;
 mod values;
 
 use std::path::{Path, PathBuf};
@@ -35,8 +40,10 @@ use crate::output::{self, Format};
 use accounts::Accounts;
 use cluster::Cluster;
 use nodes::Nodes;
-use priorities::QosTable;
+use priorities::{Classes, QosTable};
+use qos_limits::QosLimits;
 use record::{Kind, Record};
+use rules::{RULES, Rules};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -111,13 +118,22 @@ fn translate(records: &[Record]) -> Result<Import, Failure> {
     let qos = QosTable::new(records);
     let accounts = Accounts::new(records, &qos)?;
     let mut nodes = Nodes::new(records)?;
-    cluster.translate(&accounts, &mut site);
+    let partitions = partitions::read(records, &nodes)?;
+    let classes = Classes::new(&accounts, &qos, &cluster);
+    let qos_limits = QosLimits::new(&qos, &classes, &partitions);
+    // The widest rules come first, since the last ones are lost if there are too many.
+    let mut rules = Rules::default();
+    cluster.translate(&accounts, &mut rules, &mut site);
     tenants::translate(&accounts, &cluster, &mut site);
-    limits::translate(&accounts, &qos, &cluster, &mut site);
-    priorities::translate(&accounts, &qos, &cluster, &mut site);
-    partitions::translate(records, &accounts, &qos, &mut nodes, &mut site)?;
+    partitions::translate(&partitions, &accounts, &qos, &classes, &mut nodes, &mut rules, &mut site);
+    tiers::translate(&partitions, &classes, &cluster, &mut rules, &mut site);
+    qos_limits.translate(&mut rules);
+    job_defaults::translate(&cluster, &partitions, &mut rules);
+    classes.translate(&accounts, &qos, &mut rules, &mut site);
+    account_limits::translate(&accounts, &qos_limits, &cluster, &mut rules, &mut site);
+    rules.write(&mut site);
     nodes.add_features_and_devices(records)?;
-    cluster.report_job_resources(records);
+    cluster.report_confinement(records);
     let interactive_step = cluster.translate_interactive_step();
     records.iter().for_each(catalog::judge_remaining);
     Ok(Import { objects: objects(&site), nodes, interactive_step })
@@ -126,7 +142,7 @@ fn translate(records: &[Record]) -> Result<Import, Failure> {
 /// In file order.
 fn objects(site: &Value) -> Vec<export::Object> {
     let mut objects = Vec::new();
-    for section in [POLICY, DEFAULTS, TENANTS, PRIORITIES, PARTITIONS, LICENSES, ROLES] {
+    for section in [POLICY, DEFAULTS, TENANTS, PRIORITIES, PARTITIONS, RULES, LICENSES, ROLES] {
         let Some(table) = site[section].as_object() else { continue };
         let object = |name: &str, value: &Value| export::Object { section, name: name.into(), value: value.clone() };
         match section {

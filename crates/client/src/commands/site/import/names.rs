@@ -20,6 +20,10 @@ pub(super) fn resource_name(name: &str) -> String {
     object_name(name).to_ascii_lowercase().replace('@', "-")
 }
 
+pub(super) fn rule_name(title: &str) -> String {
+    object_name(title).replace('@', "-")
+}
+
 /// A leading sign would edit a list of users instead of replacing it.
 pub(super) fn is_user_name(name: &str) -> bool {
     let is_plain = name.chars().all(|c| !c.is_control() && !c.is_whitespace() && c != ',');
@@ -36,14 +40,21 @@ pub(super) fn assign(names: &[&str], convert: fn(&str) -> String) -> BTreeMap<St
             continue;
         }
         let converted = convert(name);
-        let (mut candidate, mut number) = (converted.clone(), 1);
-        while candidate != name && !taken.insert(candidate.clone()) {
-            number += 1;
-            candidate = format!("{converted:.MAX_STEM_BYTES$}-{number}");
-        }
-        assigned.insert(name.to_owned(), candidate);
+        let unique = if converted == name { converted } else { claim_unique(&converted, &mut taken) };
+        assigned.insert(name.to_owned(), unique);
     }
     assigned
+}
+
+/// The name, with a number if it is taken.
+pub(super) fn claim_unique(name: &str, taken: &mut BTreeSet<String>) -> String {
+    let mut candidate = name.to_owned();
+    let mut number = 1;
+    while !taken.insert(candidate.clone()) {
+        number += 1;
+        candidate = format!("{name:.MAX_STEM_BYTES$}-{number}");
+    }
+    candidate
 }
 
 /// Notes that `setting` defines an object in `section`, and whether its name changed.

@@ -16,7 +16,7 @@ const MAX_DEVICES: u64 = 64;
 /// Labels that have a meaning in Ares.
 const RESERVED_LABELS: [&str; 5] = ["block", "rack", "switch", "containers", "nvlink"];
 const GPU_TYPE_ADVICE: &str = "Ares names a GPU type by its model, such as a100 or rtx2080ti, as `ares nodes` shows. \
-                               Scripts and limit-types must use that name.";
+                               Scripts and limits must use that name.";
 
 #[derive(Debug, Default)]
 pub(super) struct Nodes {

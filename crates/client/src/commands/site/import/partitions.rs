@@ -1,69 +1,99 @@
 //! Partitions. Each gets its own node label, so that they can overlap.
 
-use api_model::view::spelled;
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
-use vocabulary::site::{PARTITIONS, TENANTS};
+use vocabulary::site::PARTITIONS;
 
 use super::accounts::Accounts;
+use super::limits::{Bound, Limit, Quantity};
+use super::names;
 use super::nodes::Nodes;
-use super::priorities::QosTable;
+use super::priorities::{Classes, QosTable};
 use super::record::{Kind, Record, Setting, effective, of_kind};
-use super::{names, values};
+use super::rules::{Names, Rules, Scope, name_or_list};
 use crate::exit::Failure;
-use crate::values::duration_ms;
 
 const MAX_PARTITIONS: usize = 64;
 
-struct Partition<'a> {
+pub(super) struct Partition<'a> {
+    /// In Ares.
+    pub name: String,
     /// Its first line.
-    record: &'a Record,
+    pub record: &'a Record,
     /// The `PartitionName=DEFAULT` lines before it, and then its own.
     layers: Vec<&'a Record>,
+    pub nodes: BTreeSet<String>,
+    /// The QOS whose limits apply to all its jobs, in lower case.
+    pub qos: Option<String>,
 }
 
-fn definitions(records: &[Record]) -> Vec<Partition<'_>> {
-    let (mut defaults, mut partitions) = (Vec::new(), Vec::<Partition>::new());
+/// Each partition's first line, and its layers.
+fn definitions(records: &[Record]) -> Vec<(&Record, Vec<&Record>)> {
+    let mut defaults = Vec::new();
+    let mut definitions: Vec<(&Record, Vec<&Record>)> = Vec::new();
     for record in of_kind(records, Kind::Partition) {
         if record.is_default() {
             defaults.push(record);
-        } else if let Some(earlier) = partitions.iter_mut().find(|it| it.record.name() == record.name()) {
-            earlier.layers.push(record);
+        } else if let Some((_, layers)) = definitions.iter_mut().find(|(first, _)| first.name() == record.name()) {
+            layers.push(record);
         } else {
-            partitions.push(Partition { record, layers: [&defaults[..], &[record]].concat() });
+            definitions.push((record, [&defaults[..], &[record]].concat()));
         }
     }
-    partitions
+    definitions
 }
 
-pub(super) fn translate(
-    records: &[Record],
-    accounts: &Accounts,
-    qos: &QosTable,
-    nodes: &mut Nodes,
-    site: &mut Value,
-) -> Result<(), Failure> {
-    let mut partitions = definitions(records);
-    for partition in partitions.split_off(partitions.len().min(MAX_PARTITIONS)) {
-        for setting in partition.layers.iter().filter(|it| !it.is_default()).flat_map(|it| &it.settings) {
+pub(super) fn read<'a>(records: &'a [Record], nodes: &Nodes) -> Result<Vec<Partition<'a>>, Failure> {
+    let mut definitions = definitions(records);
+    for (_, layers) in definitions.split_off(definitions.len().min(MAX_PARTITIONS)) {
+        for setting in layers.iter().filter(|it| !it.is_default()).flat_map(|it| &it.settings) {
             setting.lost(format!("Ares has at most {MAX_PARTITIONS} partitions. Merge some, or use constraints."));
         }
     }
-    let assigned = names::assign(&Vec::from_iter(partitions.iter().map(|it| it.record.name())), names::object_name);
+    let assigned = names::assign(&Vec::from_iter(definitions.iter().map(|(it, _)| it.name())), names::object_name);
+    let mut partitions = Vec::new();
+    for (record, layers) in definitions {
+        let selected = effective(&layers, "nodes").map(|setting| nodes.select(record, setting)).transpose()?;
+        let qos = effective(&layers, "qos").filter(|setting| !setting.is(&["", "n/a"]));
+        partitions.push(Partition {
+            name: assigned[record.name()].clone(),
+            record,
+            layers,
+            nodes: selected.into_iter().flatten().collect(),
+            qos: qos.map(|setting| setting.value.to_lowercase()),
+        });
+    }
+    Ok(partitions)
+}
+
+pub(super) fn translate(
+    partitions: &[Partition],
+    accounts: &Accounts,
+    qos: &QosTable,
+    classes: &Classes,
+    nodes: &mut Nodes,
+    rules: &mut Rules,
+    site: &mut Value,
+) {
     // In Ares, a partition without a constraint does not open the nodes that a restricted one selects. In Slurm it does.
     let labels_all_nodes = partitions.iter().any(|it| !it.has_all_nodes() && it.allowed_tenants(accounts).is_some());
-    let (mut default, mut maxima) = (None, Vec::new());
-    for partition in &partitions {
-        let (record, name) = (partition.record, &assigned[partition.record.name()]);
-        names::note(record.head(), PARTITIONS, record.name(), name);
+    let knows_qos = !qos.is_empty() || accounts.first_record().is_some();
+    let mut default = None;
+    for partition in partitions {
+        names::note(partition.record.head(), PARTITIONS, partition.record.name(), &partition.name);
         let mut table = json!({});
-        partition.select_nodes(name, labels_all_nodes, nodes, &mut table)?;
-        maxima.push(partition.limit_time(qos, &mut table));
+        partition.label_nodes(labels_all_nodes && !partition.has_lost_restriction(knows_qos), nodes, &mut table);
+        partition.limit_jobs(qos, classes, rules, &mut table);
+        if knows_qos {
+            partition.restrict_classes(classes, rules);
+        }
         if let Some(tenants) = partition.allowed_tenants(accounts) {
             table["tenants"] = json!(tenants);
         }
-        site[PARTITIONS][name] = table;
+        site[PARTITIONS][&partition.name] = table;
         if let Some(setting) = partition.get("default").filter(|it| it.is(&["yes", "true", "up", "1"])) {
-            default = Some((name, setting));
+            default = Some((&partition.name, setting));
         }
     }
     // As in Slurm, the last one wins.
@@ -71,32 +101,25 @@ pub(super) fn translate(
         site[PARTITIONS][name]["default"] = json!(true);
         setting.translated("default of the partition");
     }
-    limit_native_jobs(&maxima, accounts, site);
-    Ok(())
-}
-
-/// A partition's time limit binds only the Slurm commands, so the top-level tenants get the highest of them. Each
-/// lower one is reported. `maxima` has the limit of each partition, if it has one.
-fn limit_native_jobs(maxima: &[Option<(u64, &Setting)>], accounts: &Accounts, site: &mut Value) {
-    let limits_ms: Option<Vec<u64>> = maxima.iter().map(|maximum| maximum.map(|(ms, _)| ms)).collect();
-    let highest_ms = limits_ms.into_iter().flatten().max();
-    for (_, setting) in maxima.iter().flatten().filter(|(ms, _)| Some(*ms) != highest_ms) {
-        setting.lost(
-            "This limit binds sbatch, srun and salloc. Jobs from ares submit, Python and HTTP can run as long as the \
-             longest partition allows. Set max-limit of a tenant to bound all its jobs.",
-        );
-    }
-    let Some(highest_ms) = highest_ms else { return };
-    for account in accounts.list.iter().filter(|account| account.parent.is_none()) {
-        let limit = &mut site[TENANTS][&account.tenant]["max-limit"];
-        let own_ms = limit.as_str().and_then(|text| duration_ms("", text).ok());
-        *limit = json!(spelled(own_ms.map_or(highest_ms, |ms| ms.min(highest_ms))));
-    }
 }
 
 impl<'a> Partition<'a> {
-    fn get(&self, id: &str) -> Option<&'a Setting> {
+    pub fn get(&self, id: &str) -> Option<&'a Setting> {
         effective(&self.layers, id)
+    }
+
+    pub fn scope(&self) -> Scope {
+        Scope::all().only("partition", [self.name.as_str()])
+    }
+
+    /// Slurm ignores DenyQos beside AllowQos.
+    fn qos_restriction(&self) -> Option<&'a Setting> {
+        let restricts = |setting: &&Setting| !setting.is(&["all", ""]);
+        self.get("allowqos").filter(restricts).or(self.get("denyqos").filter(restricts))
+    }
+
+    pub fn admits_qos(&self, name: &str) -> bool {
+        self.qos_restriction().is_none_or(|list| list.has_item(name) == (list.id == "allowqos"))
     }
 
     fn has_all_nodes(&self) -> bool {
@@ -104,60 +127,76 @@ impl<'a> Partition<'a> {
     }
 
     /// Whether Slurm closed the partition in a way that Ares cannot. It must then not open other partitions' nodes.
-    fn has_lost_restriction(&self) -> bool {
-        let open_values = [
-            ("allowgroups", "all"),
-            ("allowqos", "all"),
-            ("denyqos", ""),
-            ("rootonly", "no"),
-            ("reqresv", "no"),
-            ("state", "up"),
-        ];
-        open_values.into_iter().any(|(id, open)| self.get(id).is_some_and(|setting| !setting.is(&[open, ""])))
+    fn has_lost_restriction(&self, knows_qos: bool) -> bool {
+        let open_values = [("allowgroups", "all"), ("rootonly", "no"), ("reqresv", "no"), ("state", "up")];
+        let is_closed = |(id, open)| self.get(id).is_some_and(|setting| !setting.is(&[open, ""]));
+        open_values.into_iter().any(is_closed) || (!knows_qos && self.qos_restriction().is_some())
     }
 
-    fn select_nodes(
-        &self,
-        name: &str,
-        labels_all_nodes: bool,
-        nodes: &mut Nodes,
-        table: &mut Value,
-    ) -> Result<(), Failure> {
-        let label = format!("partition-{name}");
+    fn label_nodes(&self, labels_all_nodes: bool, nodes: &mut Nodes, table: &mut Value) {
+        let label = format!("partition-{}", self.name);
         if let Some(setting) = self.get("nodes") {
             setting.translated("constraint of the partition, and the nodes' labels");
-            if self.has_all_nodes() && (!labels_all_nodes || self.has_lost_restriction()) {
-                return Ok(());
+            if self.has_all_nodes() && !labels_all_nodes {
+                return;
             }
-            for node in nodes.select(self.record, setting)? {
-                nodes.add_label(&node, &label, "yes", setting);
+            for node in &self.nodes {
+                nodes.add_label(node, &label, "yes", setting);
             }
         }
         table["constraint"] = json!(label);
-        Ok(())
     }
 
-    /// Returns the maximum, and the setting that it comes from.
-    fn limit_time(&self, qos: &QosTable<'a>, table: &mut Value) -> Option<(u64, &'a Setting)> {
-        let read = |setting: &Setting, key: &str| {
-            let ms = values::above_zero(setting, values::time_ms(setting))?;
-            setting.translated(format!("{key} of the partition"));
-            Some(ms)
-        };
-        let own_qos = self.get("qos").filter(|setting| !setting.is(&["", "n/a"]));
-        let max_wall = own_qos.and_then(|setting| qos.get(&setting.value.to_lowercase(), "maxwall"));
-        let maxima = [self.get("maxtime"), max_wall].into_iter().flatten();
-        let maximum = maxima.filter_map(|it| Some((read(it, "max-limit")?, it))).min_by_key(|(ms, _)| *ms);
-        let max_ms = maximum.map(|(ms, _)| ms);
-        if let Some(ms) = max_ms {
-            table["max-limit"] = json!(spelled(ms));
+    /// These limits hold beside those of a QOS or an association. Only a flag of the job's QOS lifts them.
+    fn limit_jobs(&self, qos: &QosTable, classes: &Classes, rules: &mut Rules, table: &mut Value) {
+        let usable: Names = classes.qos_names().filter(|name| self.admits_qos(name)).collect();
+        let mut max_ms = u64::MAX;
+        for (id, flag, bound, quantity) in [
+            ("maxtime", "partitiontimelimit", Bound::Max, Quantity::Time),
+            ("maxnodes", "partitionmaxnodes", Bound::Max, Quantity::Nodes),
+            ("minnodes", "partitionminnodes", Bound::Min, Quantity::Nodes),
+        ] {
+            let Some(setting) = self.get(id) else { continue };
+            let Some(amount) = quantity.read(setting) else { continue };
+            if bound == Bound::Min && amount <= 1 {
+                continue;
+            }
+            let is_lifted = |name: &str| qos.has_flag(name, flag);
+            if quantity == Quantity::Time && !usable.iter().copied().any(is_lifted) {
+                max_ms = amount;
+                table["max-limit"] = quantity.to_value(amount);
+                setting.translated("max-limit of the partition");
+            } else if let Some(scope) = classes.exempt(self.scope(), &usable, is_lifted) {
+                rules.add_limit(&scope, &Limit { bound, quantity }, amount, &[setting]);
+            }
         }
-        let default_ms = self.get("defaulttime").and_then(|setting| read(setting, "default-limit"));
-        let implied_ms = default_ms.into_iter().chain(max_ms).min();
-        if default_ms.is_some() {
-            table["default-limit"] = json!(implied_ms.map(spelled));
+        if let Some(setting) = self.get("defaulttime")
+            && let Some(ms) = Quantity::Time.read(setting)
+        {
+            table["default-limit"] = Quantity::Time.to_value(ms.min(max_ms));
+            setting.translated("default-limit of the partition");
         }
-        maximum
+    }
+
+    fn restrict_classes(&self, classes: &Classes, rules: &mut Rules) {
+        let Some(setting) = self.qos_restriction() else { return };
+        let admitted: Names = classes.qos_names().filter(|name| self.admits_qos(name)).collect();
+        if admitted.is_empty() {
+            rules.forbid(&self.scope(), "This partition admits no class that is in use.", &[setting]);
+        } else if classes.are_written() {
+            rules.add_entry(
+                &self.scope(),
+                "require",
+                "class",
+                name_or_list(&classes.class_names(&admitted)),
+                &[setting],
+            );
+        } else {
+            setting.irrelevant("They admit the only QOS that is in use.");
+        }
+        if let Some(ignored) = self.get("denyqos").filter(|other| other.id != setting.id) {
+            ignored.irrelevant("Slurm ignores DenyQos beside AllowQos.");
+        }
     }
 
     /// `None` if the partition is open to all. Slurm ignores DenyAccounts beside AllowAccounts.

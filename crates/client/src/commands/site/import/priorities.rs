@@ -7,11 +7,15 @@ use vocabulary::members::EVERYONE;
 use vocabulary::site::{PRIORITIES, TENANTS};
 
 use super::accounts::{Accounts, Association};
-use super::cluster::Cluster;
+use super::cluster::{Cluster, Factor};
 use super::record::{Kind, Record, Setting, effective, of_kind};
+use super::rules::{Names, Rules, Scope};
 use super::{names, values};
 
 const NORMAL: &str = "normal";
+/// The flags that the import follows. Ares always refuses what DenyOnLimit does.
+const KNOWN_FLAGS: [&str; 5] =
+    ["denyonlimit", "overpartqos", "partitiontimelimit", "partitionmaxnodes", "partitionminnodes"];
 
 /// The lines of each QOS, by its name in lower case. Newer dumps have them too.
 pub(super) struct QosTable<'a>(BTreeMap<String, Vec<&'a Record>>);
@@ -27,6 +31,31 @@ impl<'a> QosTable<'a> {
 
     pub fn get(&self, name: &str, id: &str) -> Option<&'a Setting> {
         effective(self.0.get(name)?, id)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &[&'a Record])> {
+        self.0.iter().map(|(name, records)| (name.as_str(), records.as_slice()))
+    }
+
+    pub fn has_flag(&self, name: &str, flag: &str) -> bool {
+        self.get(name, "flags").is_some_and(|flags| flags.has_item(flag))
+    }
+
+    fn report_flags(&self) {
+        for setting in self.0.keys().filter_map(|name| self.get(name, "flags")) {
+            for flag in setting.items() {
+                if KNOWN_FLAGS.contains(&flag.to_ascii_lowercase().as_str()) {
+                    setting
+                        .translated("unless of the rules that a QOS overrides; a job above a limit is always refused");
+                } else {
+                    setting.lost(format!("A priority class has no flag like {flag}."));
+                }
+            }
+        }
     }
 
     /// The QOS that an association may use. A line's list replaces the inherited one, or edits it with `+` and `-`.
@@ -58,39 +87,87 @@ fn qos_lists<'a>(layers: &[&'a Record]) -> impl Iterator<Item = &'a Setting> {
 #[derive(Default)]
 struct Class {
     name: String,
-    value: u64,
+    value: i64,
     /// The accounts in which someone may use it.
     accounts: BTreeSet<usize>,
     preempts: bool,
     preemptible: bool,
+    across_tenants: bool,
 }
 
 /// By the name of the QOS.
-type Classes<'a> = BTreeMap<&'a str, Class>;
+type ClassMap<'a> = BTreeMap<&'a str, Class>;
 
-pub(super) fn translate(accounts: &Accounts, qos: &QosTable, cluster: &Cluster, site: &mut Value) {
-    let mut classes = usable_classes(accounts, qos);
-    if cluster.preempts_by_qos() {
-        preemption(qos, cluster, &mut classes);
-    }
-    check_access(accounts, qos, &classes);
-    // Jobs without a class already count as `normal`.
-    if classes.keys().all(|name| *name == NORMAL) {
-        return;
-    }
-    for class in classes.values() {
-        let mut table = json!({ "value": class.value });
-        if !accounts.associations.iter().all(|it| class.admits(accounts, it.account)) {
-            table["tenants"] = json!(accounts.topmost(&class.accounts));
-        } else if class.preempts {
-            table["tenants"] = json!([EVERYONE]);
+pub(super) struct Classes<'a>(ClassMap<'a>);
+
+impl<'a> Classes<'a> {
+    pub fn new(accounts: &'a Accounts, qos: &QosTable, cluster: &Cluster) -> Self {
+        let mut classes = usable_classes(accounts, qos);
+        rank_across_tenants(accounts, cluster, &mut classes);
+        if cluster.preempts_by_qos() {
+            preemption(qos, cluster, &mut classes);
         }
-        for (key, _) in [("preempts", class.preempts), ("preemptible", class.preemptible)].iter().filter(|it| it.1) {
-            table[key] = json!(true);
-        }
-        site[PRIORITIES][&class.name] = table;
+        qos.report_flags();
+        Self(classes)
     }
-    default_classes(accounts, &classes, site);
+
+    /// Jobs without a class already count as `normal`, so a site that has no other QOS needs no classes.
+    pub fn are_written(&self) -> bool {
+        self.qos_names().any(|name| name != NORMAL)
+    }
+
+    pub fn qos_names(&self) -> impl Iterator<Item = &'a str> {
+        self.0.keys().copied()
+    }
+
+    pub fn contains(&self, qos: &str) -> bool {
+        self.0.contains_key(qos)
+    }
+
+    pub fn class_names(&self, qos: &Names) -> Names<'_> {
+        qos.iter().filter_map(|name| self.0.get(*name)).map(|class| class.name.as_str()).collect()
+    }
+
+    /// The jobs that have this QOS.
+    pub fn scope_of(&self, qos: &str) -> Scope {
+        if self.are_written() {
+            Scope::all().only("class", self.class_names(&Names::from([qos])))
+        } else {
+            Scope::all()
+        }
+    }
+
+    /// Leaves out the jobs of some of the `usable` QOS. `None` if no job remains.
+    pub fn exempt(&self, scope: Scope, usable: &Names, is_exempt: impl Fn(&str) -> bool) -> Option<Scope> {
+        let exempt = usable.iter().copied().filter(|name| is_exempt(name)).collect();
+        scope.except("class", &self.class_names(&exempt), &self.class_names(usable))
+    }
+
+    pub fn translate(&self, accounts: &Accounts, qos: &QosTable, rules: &mut Rules, site: &mut Value) {
+        report_qos_lists(accounts, qos);
+        if !self.are_written() {
+            return;
+        }
+        for (name, class) in &self.0 {
+            let mut table = json!({ "value": class.value });
+            if !accounts.associations.iter().all(|it| class.admits(accounts, it.account)) {
+                table["tenants"] = json!(accounts.topmost(&class.accounts));
+            } else if class.preempts {
+                table["tenants"] = json!([EVERYONE]);
+            }
+            let switches = [
+                ("preempts", class.preempts),
+                ("preemptible", class.preemptible),
+                ("across-tenants", class.across_tenants),
+            ];
+            for (key, _) in switches.iter().filter(|(_, is_on)| *is_on) {
+                table[key] = json!(true);
+            }
+            site[PRIORITIES][&class.name] = table;
+            restrict_to_users(accounts, name, class, rules);
+        }
+        default_classes(accounts, &self.0, rules, site);
+    }
 }
 
 impl Class {
@@ -100,8 +177,8 @@ impl Class {
 }
 
 /// Omits a QOS that no account may use, since a class without tenants may be open to all.
-fn usable_classes<'a>(accounts: &'a Accounts, qos: &QosTable) -> Classes<'a> {
-    let mut classes = Classes::new();
+fn usable_classes<'a>(accounts: &'a Accounts, qos: &QosTable) -> ClassMap<'a> {
+    let mut classes = ClassMap::new();
     for association in &accounts.associations {
         for name in &association.qos {
             classes.entry(name).or_default().accounts.insert(association.account);
@@ -113,25 +190,35 @@ fn usable_classes<'a>(accounts: &'a Accounts, qos: &QosTable) -> Classes<'a> {
         if let Some(setting) = qos.get(name, "priority")
             && let Some(priority) = values::count(setting)
         {
-            class.value = priority.min(i32::MAX as u64);
-            setting.translated("value of the priority class, which orders jobs within each tenant");
+            class.value = priority.min(i32::MAX as u64) as i64;
+            setting.translated("value of the priority class");
         }
-    }
-    for (name, records) in &qos.0 {
-        for head in records.iter().map(|record| record.head()) {
-            match classes.get(name.as_str()) {
-                Some(class) => names::note(head, PRIORITIES, name, &class.name),
-                None => {
-                    head.lost("No account may use this QOS, so it has no class. Add one to [priorities] if needed.")
-                }
-            }
+        for record in qos.0.get(*name).into_iter().flatten() {
+            names::note(record.head(), PRIORITIES, name, &class.name);
         }
     }
     classes
 }
 
+/// Marks the classes that no fair share could bring level with the QOS that most users have by default.
+fn rank_across_tenants(accounts: &Accounts, cluster: &Cluster, classes: &mut ClassMap) {
+    let Some(usual) = most_common_default(&accounts.associations, |name| classes.contains_key(name)) else { return };
+    let usual_value = classes[usual.as_str()].value;
+    let highest = classes.values().map(|class| class.value.unsigned_abs()).max().unwrap_or(0);
+    for class in classes.values_mut() {
+        class.across_tenants = cluster.outranks_fair_share(Factor::Qos, class.value.abs_diff(usual_value), highest);
+        if class.across_tenants {
+            cluster.note_weight_translated(Factor::Qos);
+        }
+    }
+    // Only a negative value ranks behind other tenants' jobs.
+    if classes.values().any(|class| class.across_tenants && class.value < usual_value) {
+        classes.values_mut().for_each(|class| class.value -= usual_value);
+    }
+}
+
 /// Slurm lists the victims of each QOS. In Ares, a class that preempts takes from every lower preemptible one.
-fn preemption(qos: &QosTable, cluster: &Cluster, classes: &mut Classes) {
+fn preemption(qos: &QosTable, cluster: &Cluster, classes: &mut ClassMap) {
     let is_off = |name: &str| qos.get(name, "preemptmode").is_some_and(|mode| mode.is(&["off"]));
     let mut lists = Vec::new();
     for name in classes.keys() {
@@ -163,21 +250,35 @@ fn preemption(qos: &QosTable, cluster: &Cluster, classes: &mut Classes) {
     }
 }
 
-/// Notes on each list of QOS whether the classes now admit the same users.
-fn check_access(accounts: &Accounts, qos: &QosTable, classes: &Classes) {
-    for (name, class) in classes {
-        let note = format!(
-            "A class is open to whole tenants and their subtenants, so more users can now use {name}. Move those who \
-             may use it to a tenant of their own."
-        );
-        let (allowed, denied): (Vec<_>, Vec<_>) = accounts.associations.iter().partition(|it| it.qos.contains(*name));
-        let gained: Vec<_> = denied.into_iter().filter(|it| class.admits(accounts, it.account)).collect();
-        let affected: BTreeSet<usize> = gained.iter().flat_map(|it| accounts.ancestry(it.account)).collect();
-        let granting = allowed.into_iter().filter(|it| affected.contains(&it.account));
-        for setting in granting.chain(gained).filter_map(|it| qos_lists(&it.layers).last()) {
-            setting.lost(&note);
+/// A class is open to whole tenants and their subtenants. A rule closes it to the users there who lack the QOS.
+fn restrict_to_users(accounts: &Accounts, name: &str, class: &Class, rules: &mut Rules) {
+    let (allowed, denied): (Vec<_>, Vec<_>) = accounts.associations.iter().partition(|it| it.qos.contains(name));
+    let gained: Vec<&Association> = denied.into_iter().filter(|it| class.admits(accounts, it.account)).collect();
+    if gained.is_empty() {
+        return;
+    }
+    let tenants: BTreeSet<usize> = gained.iter().map(|it| it.account).collect();
+    let is_affected = |it: &&Association| accounts.ancestry(it.account).any(|above| tenants.contains(&above));
+    let allowed: Vec<&Association> = allowed.into_iter().filter(is_affected).collect();
+    let users: Names = allowed.iter().filter_map(|it| it.user_name()).collect();
+    let settings: Vec<&Setting> = allowed.iter().chain(&gained).filter_map(|it| qos_lists(&it.layers).last()).collect();
+    let scope = Scope::all().only("tenant", accounts.topmost(&tenants)).only("class", [class.name.as_str()]);
+    if users.is_empty() {
+        rules.forbid(&scope, "This class is not open to this tenant.", &settings);
+    } else {
+        rules.add_entry(&scope, "require", "user", json!(users), &settings);
+    }
+    for association in gained.iter().filter(|it| it.user_name().is_some_and(|user| users.contains(user))) {
+        let granting = allowed.iter().filter(|it| it.user_name() == association.user_name());
+        for setting in granting.filter_map(|it| qos_lists(&it.layers).last()) {
+            setting.lost(format!(
+                "A user who had {name} in only some accounts has it in all tenants of its rule. Split that by tenant."
+            ));
         }
     }
+}
+
+fn report_qos_lists(accounts: &Accounts, qos: &QosTable) {
     for setting in accounts.associations.iter().flat_map(|it| qos_lists(&it.layers)) {
         setting.translated("tenants of the priority classes");
         let mut names = setting.items().map(|item| item.trim_start_matches(['+', '-']).to_lowercase());
@@ -196,29 +297,46 @@ fn default_qos(association: &Association) -> String {
     }
 }
 
-/// A tenant gets the default of most of its users.
-fn default_classes(accounts: &Accounts, classes: &Classes, site: &mut Value) {
+fn most_common_default(associations: &[Association], is_usable: impl Fn(&str) -> bool) -> Option<String> {
+    let mut votes: BTreeMap<String, usize> = BTreeMap::new();
+    for name in associations.iter().map(default_qos).filter(|name| is_usable(name)) {
+        *votes.entry(name).or_default() += 1;
+    }
+    votes.into_iter().max_by_key(|(name, count)| (*count, name == NORMAL)).map(|(name, _)| name)
+}
+
+/// A tenant gets the default of most of its users, and the others get a rule.
+fn default_classes(accounts: &Accounts, classes: &ClassMap, rules: &mut Rules, site: &mut Value) {
     for associations in accounts.associations.chunk_by(|one, other| one.account == other.account) {
         let account = associations[0].account;
-        let mut votes: BTreeMap<String, usize> = BTreeMap::new();
-        for name in associations.iter().map(default_qos) {
-            if classes.get(name.as_str()).is_some_and(|class| class.admits(accounts, account)) {
-                *votes.entry(name).or_default() += 1;
-            }
-        }
-        let chosen = votes.iter().max_by_key(|(name, count)| (**count, *name == NORMAL)).map(|(name, _)| name);
-        if let Some(name) = chosen {
+        let is_usable = |name: &str| classes.get(name).is_some_and(|class| class.admits(accounts, account));
+        let chosen = most_common_default(associations, is_usable);
+        if let Some(name) = &chosen {
             site[TENANTS][&accounts.list[account].tenant]["default-priority-class"] =
                 json!(classes[name.as_str()].name);
         }
+        let mut others: BTreeMap<String, (Names, Vec<&Setting>)> = BTreeMap::new();
         for association in associations {
-            let Some(setting) = effective(&association.layers, "defaultqos") else { continue };
-            if chosen == Some(&default_qos(association)) {
-                setting.translated("default-priority-class of the tenant");
-            } else {
+            let name = default_qos(association);
+            let setting = effective(&association.layers, "defaultqos");
+            if chosen.as_ref() == Some(&name) {
+                if let Some(setting) = setting {
+                    setting.translated("default-priority-class of the tenant");
+                }
+            } else if is_usable(&name)
+                && let Some(user) = association.user_name()
+            {
+                let (users, settings) = others.entry(name).or_default();
+                users.insert(user);
+                settings.extend(setting.or(association.user.map(Record::head)));
+            } else if let Some(setting) = setting {
                 setting
-                    .lost("A tenant has one default class, which it must be allowed to use. Others need SBATCH_QOS.");
+                    .lost("The tenant may not use this class. Add it to the class's tenants, and make it the default.");
             }
+        }
+        for (name, (users, settings)) in others {
+            let scope = accounts.scope_of_own_jobs(account).only("user", users);
+            rules.add_entry(&scope, "default", "class", json!(classes[name.as_str()].name), &settings);
         }
     }
 }

@@ -103,6 +103,11 @@ impl Setting {
         self.value.split(',').map(str::trim).filter(|item| !item.is_empty())
     }
 
+    /// Whether the list has this entry, in any case.
+    pub fn has_item(&self, item: &str) -> bool {
+        self.items().any(|own| own.eq_ignore_ascii_case(item))
+    }
+
     /// The value without the name of its resource: `4` of `cpu=4`.
     pub fn amount(&self) -> &str {
         self.value.rsplit('=').next().unwrap_or_default().trim()

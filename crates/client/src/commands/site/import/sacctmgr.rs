@@ -10,7 +10,7 @@ const DUMP_ADVICE: &str = "create it with: sacctmgr dump CLUSTER file=accounts.c
 const QOS_ADVICE: &str = "create it with: sacctmgr show qos -P >qos.txt";
 
 /// Spellings that differ between the two formats, or between releases.
-const ALIASES: [(&str, &[&str]); 14] = [
+const ALIASES: [(&str, &[&str]); 18] = [
     ("fairshare", &["share", "shares"]),
     ("qos", &["qoslevel"]),
     ("grpsubmit", &["grpsubmitjobs"]),
@@ -23,6 +23,10 @@ const ALIASES: [(&str, &[&str]); 14] = [
     ("maxjobspu", &["maxjobsperuser"]),
     ("maxjobspa", &["maxjobsperaccount"]),
     ("maxtres", &["maxtresperjob"]),
+    ("maxtres/cpu", &["maxcpus", "maxcpusperjob"]),
+    ("maxtres/node", &["maxnodes", "maxnodesperjob"]),
+    ("maxtresmins", &["maxtresminsperjob"]),
+    ("mintres", &["mintresperjob"]),
     ("maxtrespu", &["maxtresperuser"]),
     ("maxtrespa", &["maxtresperaccount"]),
 ];

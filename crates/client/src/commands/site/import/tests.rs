@@ -1,3 +1,5 @@
+mod rules;
+
 use std::fs;
 
 use rand::prelude::*;
@@ -109,41 +111,13 @@ fn names_stay_distinct_after_invalid_characters_are_replaced() {
 }
 
 #[test]
-fn a_tenant_gets_the_highest_limit_and_lower_ones_are_reported_as_lost() {
-    let dump = "Account - a:MaxJobs=4:QOS=normal,long\nParent - a\nUser - ann\nUser - bob:MaxJobs=6";
-    let output = with_accounts(dump, "Name|MaxWall|MaxTRESPU\nnormal|1:00:00|gres/gpu=2\nlong|2-00:00:00|");
+fn an_accounts_total_is_a_limit_of_its_tenant_unless_a_qos_overrides_it() {
+    let dump = "Account - a:GrpTRES=gres/gpu=16,cpu=64:QOS=normal,high";
+    let output = with_accounts(dump, "Name|GrpTRES\nhigh|gres/gpu=32");
     let tenant = &output["site"]["tenants"]["a"];
-    let limits = ["limit-jobs-per-user", "max-limit", "limit-gpus-per-user"].map(|key| &tenant[key]);
-    assert_eq!(json!(limits), json!([6, "2d", null]));
-    assert_eq!(lost(&output), ["MaxJobs=4", "MaxWall=1:00:00", "MaxTRESPU=gres/gpu=2"]);
-}
-
-#[test]
-fn a_user_gets_the_lower_of_two_limits_that_slurm_enforces_together() {
-    for (key, of_user, of_qos) in [
-        ("limit-gpus-per-user", "GrpTRES=gres/gpu=", "Name|MaxTRESPU\nnormal|gres/gpu="),
-        ("limit-jobs-per-user", "GrpJobs=", "Name|MaxJobsPU\nnormal|"),
-        ("max-pending-per-user", "GrpSubmitJobs=", "Name|MaxSubmitPU\nnormal|"),
-    ] {
-        for (one, other) in [(2, 8), (8, 2)] {
-            let dump = format!("Account - a\nParent - a\nUser - ann:{of_user}{one}");
-            let output = with_accounts(&dump, &format!("{of_qos}{other}"));
-            assert_eq!((&output["site"]["tenants"]["a"][key], lost(&output)), (&json!(2), vec![]), "{dump}");
-        }
-    }
-    let output = with_accounts("Account - a\nParent - a\nUser - ann:MaxJobs=2:GrpJobs=10", "Name");
-    assert_eq!((&output["site"]["tenants"]["a"]["limit-jobs-per-user"], lost(&output)), (&json!(2), vec![]));
-}
-
-#[test]
-fn the_longest_partition_bounds_native_jobs_and_shorter_ones_are_reported() {
-    let dump = "Account - a:MaxWall=60\nAccount - b\nParent - b\nAccount - c";
-    for (longest, limits) in [("2-0", json!(["2d", "1h", "2d", null])), ("INFINITE", json!([null, "1h", null, null]))] {
-        let conf = format!("{MINIMAL}PartitionName=short MaxTime=30\nPartitionName=long MaxTime={longest}");
-        let (_, output) = import(&[("slurm.conf", &conf), ("accounts.cfg", dump)]).unwrap();
-        let tenants = ["default", "a", "b", "c"].map(|name| &output["site"]["tenants"][name]["max-limit"]);
-        assert_eq!((json!(tenants), lost(&output)), (limits, vec!["MaxTime=30".to_owned()]));
-    }
+    assert_eq!(json!([tenant["limit-cores"], tenant["limit-gpus"]]), json!([64, null]));
+    let rule = json!({ "when": { "tenant": "a" }, "unless": { "class": "high" }, "per-tenant": { "gpus": 16 } });
+    assert_eq!((&output["site"]["rules"]["tenant-a"], lost(&output)), (&rule, vec![]));
 }
 
 #[test]
@@ -154,17 +128,17 @@ fn defaults_of_slurm_that_do_not_carry_over_are_reported() {
     let keys: Vec<String> =
         lost_where(&output, |line| line == 0).iter().map(|it| it.split('=').next().unwrap().to_owned()).collect();
     let confinement = ["ConstrainCores", "ConstrainDevices", "ConstrainRAMSpace"];
-    assert_eq!(keys, [["DefCpuPerGPU", "DefMemPerNode", "PriorityType"], confinement].concat());
+    assert_eq!(keys, [&["DefCpuPerGPU", "MaxCPUsPerNode", "DefMemPerNode", "PriorityType"][..], &confinement].concat());
     assert!(text.contains("12 per GPU"), "{text}");
 
     let explicit = "DefCpuPerGPU=4 DefMemPerGPU=100 PriorityType=priority/basic TaskPlugin=task/affinity,task/cgroup";
     let conf = format!("{node}{explicit}");
     let (_, output) = import(&[("slurm.conf", &conf)]).unwrap();
-    let expected = ["DefCpuPerGPU=4", "DefMemPerGPU=100", "TaskPlugin=task/affinity,task/cgroup"];
+    let expected = ["TaskPlugin=task/affinity,task/cgroup", "MaxCPUsPerNode=unlimited"];
     assert_eq!(lost_where(&output, |_| true), expected);
     let cgroup = "ConstrainCores=yes\nConstrainDevices=no\nConstrainRAMSpace=yes\nAllowedRAMSpace=100";
     let (_, output) = import(&[("slurm.conf", &conf), ("cgroup.conf", cgroup)]).unwrap();
-    assert_eq!(lost_where(&output, |_| true)[2..], ["ConstrainDevices=no"]);
+    assert_eq!(lost_where(&output, |_| true), ["ConstrainDevices=no", "MaxCPUsPerNode=unlimited"]);
 }
 
 #[test]
@@ -193,19 +167,13 @@ fn a_root_only_partition_does_not_open_restricted_nodes() {
 }
 
 #[test]
-fn a_qos_limit_that_spans_a_users_accounts_is_reported() {
-    let dump = "Account - a:QOS=normal\nAccount - b:QOS=normal\nParent - a\nUser - ann\nParent - b\nUser - ";
-    for (user, is_lost) in [("bob", false), ("ann", true)] {
-        let output = with_accounts(&format!("{dump}{user}"), "Name|MaxTRESPU\nnormal|gres/gpu=4");
-        assert_eq!(lost(&output).contains(&"MaxTRESPU=gres/gpu=4".to_owned()), is_lost);
+fn the_advice_on_cores_and_memory_for_the_system_names_the_agents_unit() {
+    let (_, output) =
+        import(&[("slurm.conf", "ClusterName=a\nNodeName=n1 MemSpecLimit=8000 CoreSpecCount=2")]).unwrap();
+    for (key, advice) in [("MemSpecLimit", "MemoryMax="), ("CoreSpecCount", "CPUAffinity=")] {
+        let finding = output["settings"].as_array().unwrap().iter().find(|it| it["key"] == key).unwrap();
+        assert!(finding["note"].as_str().unwrap().contains(advice), "{finding}");
     }
-}
-
-#[test]
-fn a_qos_that_the_import_opens_to_more_users_is_reported() {
-    let output = with_accounts("Account - a\nParent - a\nUser - ann:QOS+=high\nUser - bob", "Name\nhigh");
-    assert_eq!(output["site"]["priorities"]["high"]["tenants"], json!(["a"]));
-    assert_eq!(lost(&output), ["QOS=+high"]);
 }
 
 #[test]

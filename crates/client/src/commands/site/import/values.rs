@@ -5,7 +5,7 @@ use crate::exit::Failure;
 use crate::values::{duration_or_none_ms, of_slurm, size_mib};
 
 pub(super) const MAX_NODES: usize = 100_000;
-const MINUTE_MS: u64 = 60_000;
+pub(super) const MINUTE_MS: u64 = 60_000;
 const UNLIMITED: [&str; 4] = ["unlimited", "infinite", "none", "-1"];
 
 /// The number in a limit. Without one, it notes why.
@@ -49,10 +49,10 @@ pub(super) fn time_ms(setting: &Setting) -> Option<u64> {
     Some(ms.next_multiple_of(MINUTE_MS))
 }
 
-/// For limits where 0 admits no job in Slurm, but every job in Ares.
+/// For times, of which no job can request 0.
 pub(super) fn above_zero(setting: &Setting, number: Option<u64>) -> Option<u64> {
     if number == Some(0) {
-        setting.lost("This limit cannot be 0. To stop a tenant's jobs, set its limit-cores to 0.");
+        setting.lost("A time cannot be 0. To admit no job, set total = { jobs = 0 } in a rule.");
     }
     number.filter(|number| *number > 0)
 }
