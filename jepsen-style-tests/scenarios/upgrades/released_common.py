@@ -39,6 +39,8 @@ WIDER_PATTERNS = [("^[a-z0-9._-]+$", "^[a-zA-Z0-9._@-]+$")]
 REMOVED_FIELDS = re.compile(r"\b(container_env|direct_members)\b|[Rr]eport.*\bpartial\b")
 # Fields of responses that were null only under a leader that is no longer served, as the ends of their locations.
 NEVER_NULL = ("Node.jobs type", "nodes.[].jobs type", "/v1/nodes/{name} 200 application/json.jobs type")
+# Fields of responses that are now null where they were 0. The changelog has the upgrade step.
+NOW_NULLABLE = (".max_pending type", ".max_pending_per_user type")
 # Keys that a request may now omit. The contract cannot tell that their component is never a response.
 NOW_OPTIONAL = ("PriorityChange.value always present",)
 DAY_MS = 24 * 3600 * 1000
@@ -261,6 +263,12 @@ def check_http(
         expect_keys(f"GET {path}", body, json.loads(cluster.http_get(path)))
 
 
+def recorded_settings(tenant: dict[str, Any], *ignored: str) -> dict[str, Any]:
+    """A tenant as this release shows it. Earlier ones showed no limit on pending jobs as 0, which now forbids them."""
+    lifted = {key: None for key in ("max_pending", "max_pending_per_user") if tenant.get(key) == 0}
+    return without(tenant, *ignored) | lifted
+
+
 def raised_policy(recorded: dict[str, Any]) -> dict[str, Any]:
     return recorded | {key: new for key, (old, new) in RAISED_DEFAULTS.items() if recorded.get(key) == old}
 
@@ -349,6 +357,11 @@ def openapi_contract(document: Any) -> dict[str, Any]:
     return contract
 
 
+def is_in_request(location: str) -> bool:
+    """Of the components, only the two bodies that change settings are known never to be responses."""
+    return " body " in location or location.startswith(("TenantChange.", "PolicyChange."))
+
+
 def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
     """Additions and wider request bounds are compatible. Any other difference is a break, unless it is listed."""
     contract = openapi_contract(current)
@@ -357,6 +370,8 @@ def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
         is_widened = (old, new) in WIDER_PATTERNS or (wider is not None and new is not None and wider(old, new) == new)
         # Release 0.2.0 has no schema for downloads.
         is_download = at.endswith("octet-stream type") and new == ["string"]
+        gains_null = at.endswith(" type") and new == sorted([*old, "null"])
+        is_widened |= gains_null and (is_in_request(at) or at.endswith(NOW_NULLABLE))
         is_removed = new is None and REMOVED_FIELDS.search(at)
         is_never_null = at.endswith(NEVER_NULL) and new == [kind for kind in old if kind != "null"]
         requires_less = at in NOW_OPTIONAL or (at.endswith(" required") and new is not None and set(new) <= set(old))

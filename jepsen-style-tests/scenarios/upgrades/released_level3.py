@@ -21,6 +21,7 @@ from .released_common import (
     raised_policy,
     read_fixture,
     recorded_jobs,
+    recorded_settings,
     restore_backup,
     unpack,
     without,
@@ -42,7 +43,7 @@ def check_site(cluster: StoredCluster, fixtures: Path) -> None:
         it["body"] for it in json_documents(read_fixture(fixtures / "site.jsonl"))
     )
     expect("policy", raised_policy(policy), cluster.json("policy", "show"))
-    expect("tenants", [without(tenant, *TENANT_USAGE) for tenant in tenants], cluster.json("tenant", "list"))
+    expect("tenants", [recorded_settings(tenant, *TENANT_USAGE) for tenant in tenants], cluster.json("tenant", "list"))
 
     # The balance is always that of the current month.
     (budget,) = budgets["tenants"]

@@ -21,9 +21,9 @@ from .released_common import (
     main,
     raised_policy,
     read_fixture,
+    recorded_settings,
     restore_backup,
     service_address,
-    without,
 )
 
 # Job ids in the fixtures.
@@ -44,7 +44,8 @@ def check_site(cluster: StoredCluster, fixtures: Path) -> None:
     recorded = {it["path"]: it["body"] for it in json_documents(read_fixture(fixtures / "site.jsonl"))}
     check_audit_log(cluster, recorded.pop("audit"))
     # A pending successor of the instance counts as a live job.
-    recorded["tenant list"] = [without(tenant, *TENANT_USAGE, "live_jobs") for tenant in recorded["tenant list"]]
+    tenants = recorded["tenant list"]
+    recorded["tenant list"] = [recorded_settings(tenant, *TENANT_USAGE, "live_jobs") for tenant in tenants]
     recorded["policy show"] = raised_policy(recorded["policy show"])
     for command, body in recorded.items():
         # Tokens expire in cluster time, which stops while the cluster is down, so the printed date moves.

@@ -26,6 +26,7 @@ from .released_common import (
     read_fixture,
     recorded_jobs,
     recorded_output,
+    recorded_settings,
     restore_backup,
     service_address,
     without,
@@ -65,7 +66,7 @@ def check_settings(cluster: StoredCluster, recorded: dict[str, Any]) -> None:
     check_audit_log(cluster, recorded["audit"])
     expect("policy", raised_policy(recorded["policy show"]), cluster.json("policy", "show"))
     expect("partitions", recorded["partition list"], cluster.json("partition", "list"))
-    tenants = [without(tenant, *TENANT_LOAD) for tenant in recorded["tenant list"]]
+    tenants = [recorded_settings(tenant, *TENANT_LOAD) for tenant in recorded["tenant list"]]
     expect("tenants", tenants, cluster.json("tenant", "list"))
 
 

@@ -25,6 +25,7 @@ from .released_common import (
     main,
     recorded_jobs,
     recorded_output,
+    recorded_settings,
     restore_backup,
     service_address,
     without,
@@ -55,7 +56,7 @@ def check_settings(cluster: StoredCluster, recorded: dict[str, Any]) -> None:
     history = cluster.json("audit", "--node", "n2", "--since", "2000-01-01")
     expect("history of n2", recorded["audit --node n2"], history[: len(recorded["audit --node n2"])])
     expect("policy", recorded["policy show"], cluster.json("policy", "show"))
-    tenants = [without(tenant, *TENANT_LOAD) for tenant in recorded["tenant list"]]
+    tenants = [recorded_settings(tenant, *TENANT_LOAD) for tenant in recorded["tenant list"]]
     expect("tenants", tenants, cluster.json("tenant", "list"))
     expect("reservations", recorded["reservation list"], cluster.json("reservation", "list"))
 
