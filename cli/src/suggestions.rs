@@ -25,7 +25,6 @@ const FILTERING: [&str; 7] = ["queue", "history", "wait", "cancel", "hold", "rel
 const ONE_JOB: &str =
     "ares logs takes an id: ares history --name NAME lists jobs, and ares wait ARRAY names the tasks that failed";
 const APART: &str = "stdout and stderr are merged; use submit --stderr FILE to separate them";
-const NO_PARTITIONS: &str = "partitions apply only to sbatch: select nodes with --constraint or --gpu-type";
 const MEMORY: &str = "--mem is per process; by default a job gets memory in proportion to its GPUs";
 const ALWAYS_HOLDS: &str = "omit it: every restore now holds until you run ares backup confirm";
 const GIVES_UP: &str = "it sets the timeout of each request in seconds; use --patience 10m to limit the wait";
@@ -242,7 +241,7 @@ fn no_number(error: &clap::Error, option: &str, value: &str, args: &[OsString]) 
     let kind = if value.contains('.') && value.parse::<f64>().is_ok() { "whole number" } else { "number" };
     let failure = Failure::usage(format!("{name} must be a {kind}, not {value:?}"));
     is_word.then(|| match name {
-        "--priority" => failure.advise(NO_PARTITIONS),
+        "--priority" => failure.advise("to choose a partition, use --partition"),
         "--cores" if value.starts_with(char::is_alphabetic) => failure.advise("to name the job, use --name (-J)"),
         "--timeout" if is_verb(args, "wait") => failure.advise(GIVES_UP),
         "--timeout" if ["submit", "run"].iter().any(|verb| is_verb(args, verb)) => failure.advise(LIMITS),
@@ -275,7 +274,7 @@ fn listing(theirs: &str) -> Option<&'static str> {
         "--start" => "the START column shows the latest expected start; see ares why JOB for details",
         "-S" | "--starttime" | "-E" | "--endtime" => "use --since 7d to include jobs that ended in the last seven days",
         "--format" | "--Format" | "-O" | "--noheader" | "--sort" => FIELDS,
-        "-p" | "--partition" => "partitions apply only to squeue: filter jobs with --tenant or --node",
+        "-p" | "--partition" => "squeue -p filters by partition; here, use --tenant or --node",
         _ => return None,
     })
 }
@@ -385,7 +384,6 @@ fn sentence(theirs: &str) -> Option<&'static str> {
         "--wrap" => "put the command after --, such as: ares submit -- sh -c 'python3 a.py && python3 b.py'",
         "--dry-run" => "ares submit --dry-run shows when and where it would start",
         "--exclusive" => "request all GPUs of a node, such as --gpus 8; its cores and memory are included",
-        "--partition" => NO_PARTITIONS,
         "--mem-per-gpu" | "--mem-per-cpu" => MEMORY,
         "--wait" | "-W" => {
             "ares run waits for the job and exits with its code; ares wait JOB does so for a submitted one"
@@ -659,7 +657,7 @@ mod tests {
             ("submit --requeue -- true", "--retries N to retry after a failure"),
             ("submit --parsable -- true", "ares submit prints only the job id"),
             ("submit --mem-per-gpu 8G -- true", "--mem is per process"),
-            ("submit -p gpu -- true", "--priority must be a number, not \"gpu\" Partitions apply only to"),
+            ("submit -p gpu -- true", "--priority must be a number, not \"gpu\" To choose a partition"),
             ("logs -r all 3", "--rank must be a number, not \"all\" --rank 0 is the first process"),
             ("queue --limit many", "--limit must be a number, not \"many\""),
             ("wait 5 --timeout 10m", "--timeout must be a number, not \"10m\" It sets the timeout of each request"),

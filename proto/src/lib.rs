@@ -52,7 +52,7 @@ pub mod mvccpb {
 pub use client::{Client, Identity, Patience, request_id, request_text};
 pub use error::{Error, Failure};
 pub use job::sought::{PATH_IN_HOME, sought};
-pub use job::{filter, gpu_share, image, lease, restore, trace, umask};
+pub use job::{filter, gpu_share, image, lease, partition, restore, trace, umask};
 pub use members::Members;
 pub use prost::Message;
 pub use rpc::Rpc;

@@ -46,7 +46,7 @@ reasons! {
     REQUESTS_FULL ResourceExhausted "retry later: the table of recent request ids is full";
     TENANT_UNKNOWN NotFound "choose a tenant from ares tenant list, or create one with ares tenant create";
     QUEUE_UNKNOWN NotFound "omit the queue: each tenant has only one";
-    NEVER_FITS InvalidArgument "request less than the stated limit";
+    NEVER_FITS InvalidArgument "request less, or other nodes";
     INVALID_SPEC InvalidArgument "correct the field named in the error";
     STATE_FULL ResourceExhausted "wait until jobs end, or raise the stated limit";
     NOT_FOUND NotFound "look it up: ares queue, ares nodes";

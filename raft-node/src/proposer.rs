@@ -44,7 +44,6 @@ use self::window::{Window, WindowSlot};
 use crate::leadership::Leadership;
 use crate::raft::Raft;
 use crate::raft::state::machine::Applied;
-use crate::raft::state::submitted_jobs::SubmittedJob;
 use crate::raft::types::{ApplyReply, Payload, Peer, TypeConfig};
 use crate::wall_clock::PeerClocks;
 
@@ -98,9 +97,7 @@ pub struct Obstacles {
 
 /// A command's outcome, and the keyspace's revision after its entry.
 pub type ProposeResult = Result<(Outcome, u64), ProposeError>;
-/// A [`ProposeResult`] and the job that its outcome refers to.
-pub type ResultWithJob = (ProposeResult, Option<SubmittedJob>);
-type Queued = Result<oneshot::Receiver<ResultWithJob>, ProposeError>;
+type Queued = Result<oneshot::Receiver<ProposeResult>, ProposeError>;
 
 struct PendingCommand {
     cmd: EncodedCmd,
@@ -109,7 +106,7 @@ struct PendingCommand {
     /// Lowest feature level for the command's entry.
     level: u16,
     may_start_a_job: bool,
-    answer: oneshot::Sender<ResultWithJob>,
+    answer: oneshot::Sender<ProposeResult>,
 }
 
 /// Lets callers propose commands. Clones share the queue.
@@ -200,33 +197,28 @@ impl Proposer {
 
     /// Proposes one command and waits until it is applied.
     pub async fn propose(&self, cmd: Cmd) -> ProposeResult {
-        self.propose_job(cmd).await.0
-    }
-
-    /// Like [`Proposer::propose`], but also returns the job that the command created.
-    pub async fn propose_job(&self, cmd: Cmd) -> ResultWithJob {
         self.propose_within(cmd, None, None).await
     }
 
     /// Like [`Proposer::propose`], in an entry of this feature level, which raises the group to it.
     pub(crate) async fn propose_at(&self, cmd: Cmd, level: u16) -> ProposeResult {
-        self.propose_within(cmd, None, Some(level)).await.0
+        self.propose_within(cmd, None, Some(level)).await
     }
 
     /// Like [`Proposer::propose`], for a decision that is valid only in `term`. A later leader may have newer
     /// information, such as a heartbeat from a node that was silent.
     pub async fn propose_in(&self, cmd: Cmd, term: u64) -> ProposeResult {
-        self.propose_within(cmd, Some(term), None).await.0
+        self.propose_within(cmd, Some(term), None).await
     }
 
-    async fn propose_within(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> ResultWithJob {
+    async fn propose_within(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> ProposeResult {
         let proposal =
             async { await_result(self.ready().await.and_then(|()| self.enqueue(cmd, term, raise_to))).await };
         tokio::time::timeout(PROPOSE_TIMEOUT, proposal).await.unwrap_or(UNKNOWN)
     }
 
     /// Proposes commands in order, and waits until all are applied. If the outer result is an error, none was proposed.
-    pub async fn propose_all(&self, cmds: Vec<Cmd>) -> Result<Vec<ResultWithJob>, ProposeError> {
+    pub async fn propose_all(&self, cmds: Vec<Cmd>) -> Result<Vec<ProposeResult>, ProposeError> {
         let until = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
         tokio::time::timeout_at(until, self.ready()).await.unwrap_or(Err(ProposeError::Unknown))?;
         // Use a single lane to preserve the order.
@@ -285,7 +277,7 @@ impl Proposer {
         cmd: &Cmd,
         term: Option<u64>,
         raise_to: Option<u16>,
-    ) -> Result<(PendingCommand, oneshot::Receiver<ResultWithJob>), ProposeError> {
+    ) -> Result<(PendingCommand, oneshot::Receiver<ProposeResult>), ProposeError> {
         let limit = if matches!(cmd.body, Command::Txn(_)) { MAX_TXN_BYTES } else { MAX_COMMAND_BYTES };
         let (may_start_a_job, cmd) = (may_start_a_job(&cmd.body), EncodedCmd::new(cmd));
         if cmd.len() > limit {
@@ -323,13 +315,13 @@ impl Proposer {
     }
 }
 
-const UNKNOWN: ResultWithJob = (Err(ProposeError::Unknown), None);
+const UNKNOWN: ProposeResult = Err(ProposeError::Unknown);
 
-async fn await_result(queued: Queued) -> ResultWithJob {
+async fn await_result(queued: Queued) -> ProposeResult {
     match queued {
         // The batcher drops a command only at shutdown, possibly after proposing it.
         Ok(answered) => answered.await.unwrap_or(UNKNOWN),
-        Err(refusal) => (Err(refusal), None),
+        Err(refusal) => Err(refusal),
     }
 }
 
@@ -443,7 +435,7 @@ fn bytes_of(batch: &[PendingCommand]) -> usize {
 
 fn refuse(batch: Vec<PendingCommand>, err: &ProposeError) {
     for waiting in batch {
-        let _ = waiting.answer.send((Err(err.clone()), None));
+        let _ = waiting.answer.send(Err(err.clone()));
     }
 }
 
@@ -454,15 +446,14 @@ async fn propose(raft: Raft, leadership: Leadership, head: EntryHead, batch: Vec
     let result = write(&raft, &leadership, &head, cmds).await;
     drop(slot);
     match result {
-        Ok(ApplyReply { outcomes, revision, made }) => {
-            let mut made = made.into_iter();
+        Ok(ApplyReply { outcomes, revision }) => {
             for (answer, outcome) in answers.into_iter().zip(outcomes) {
-                let _ = answer.send((Ok((outcome, revision)), made.next().flatten()));
+                let _ = answer.send(Ok((outcome, revision)));
             }
         }
         Err(err) => {
             for answer in answers {
-                let _ = answer.send((Err(err.clone()), None));
+                let _ = answer.send(Err(err.clone()));
             }
         }
     }

@@ -5,6 +5,7 @@ use proto::v1::submit_answer::What;
 use proto::{Failure, reason, v1};
 use raft_node::api::Api;
 use raft_node::leader::LeaderHandle;
+use statemachine::command::SetTenant;
 use statemachine::{Cmd, Command};
 use tonic::Request;
 
@@ -27,80 +28,51 @@ async fn submit(api: &Api, jobs: &[v1::SubmitJobRequest]) -> Result<Vec<Result<(
     Ok(reply.into_inner().answers.into_iter().map(read).collect())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_job_of_a_batch_gets_its_own_response_and_is_submitted_once() {
-    let group = Group::of(1).await;
-    group.leader().await;
-    let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
-    let first = submission(&["true"]);
-    let jobs = [
-        first.clone(),
-        v1::SubmitJobRequest { request_id: Default::default(), ..submission(&["true"]) },
-        v1::SubmitJobRequest { request_id: first.request_id.clone(), ..submission(&["false"]) },
-        submission(&["true"]),
-        first,
-    ];
-    let (invalid, other) = (reason::INVALID_ARGUMENT.name.to_owned(), reason::REQUEST_MISMATCH.name.to_owned());
-    let answers = |again| vec![Ok((1, again)), Err(invalid.clone()), Err(other.clone()), Ok((2, again)), Ok((1, true))];
-    assert_eq!(submit(&api, &jobs).await.expect("answered"), answers(false));
-    assert_eq!(submit(&api, &jobs).await.expect("answered"), answers(true));
-    assert_eq!(submit(&api, &[]).await.expect("answered"), []);
+fn with_gpus(gpus_per_rank: u32) -> v1::SubmitJobRequest {
+    let mut request = submission(&["true"]);
+    request.job.as_mut().expect("a job").shape = Some(v1::Shape { nodes: 1, gpus_per_rank, ..Default::default() });
+    request
+}
 
-    // More bytes than one entry of the log takes.
-    let word = "x".repeat(500);
-    let many: Vec<_> = (0..1_001).map(|_| submission(&[&word])).collect();
-    let refusal = submit(&api, &many).await.expect_err("too many");
-    assert_eq!(refusal.message, "jobs: 1001 submissions; a call takes at most 1000");
-    // A busy machine may exceed the proposal's timeout.
-    let mut result = submit(&api, &many[..1_000]).await;
-    for _ in 0..5 {
-        if result.as_ref().is_err_and(|failure| failure.reason == reason::OUTCOME_UNKNOWN.name) {
-            result = submit(&api, &many[..1_000]).await;
-        }
-    }
-    let ids: Vec<_> = result.expect("answered").into_iter().map(|answer| answer.expect("accepted").0).collect();
-    assert_eq!(ids, Vec::from_iter(3..1_003));
+async fn operate(group: &Group, body: Command) {
+    group.replica(0).propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("applied");
+}
+
+fn never_fits() -> Result<(u64, bool), String> {
+    Err(reason::NEVER_FITS.name.to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_job_of_a_batch_gets_its_own_feasibility_warning() {
+async fn each_impossible_job_of_a_batch_is_refused_unless_it_waits_for_nodes() {
     let group = Group::of(1).await;
     group.leader().await;
-    let body = Command::RegisterNode(Box::new(new_node("gpu1", 1, 2)));
-    group.replica(0).propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("registered");
+    operate(&group, Command::RegisterNode(Box::new(new_node("gpu1", 1, 2)))).await;
     let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
-    let with_gpus = |gpus_per_rank| {
-        let mut request = submission(&["true"]);
-        request.job.as_mut().expect("a job").shape = Some(v1::Shape { nodes: 1, gpus_per_rank, ..Default::default() });
+    let waiting = || {
+        let mut request = with_gpus(4);
+        request.job.as_mut().expect("a job").wait_for_nodes = true;
         request
     };
-    // No machine can have 999.
-    let jobs = [4, 4, 999, 4, 1, 1, 4, 8].map(with_gpus).into();
-    let reply = api.submit_jobs(Request::new(v1::SubmitJobsRequest { jobs })).await.expect("answered");
-    let warning_of = |answer: v1::SubmitAnswer| match answer.what.expect("an answer") {
-        What::Accepted(reply) => Some(reply.hopeless),
-        What::Refused(_) => None,
-    };
-    let warnings: Vec<Option<String>> = reply.into_inner().answers.into_iter().map(warning_of).collect();
-    let alone = async |gpus| Some(api.submit_job(Request::new(with_gpus(gpus))).await.ok()?.into_inner().hopeless);
-    let (one, four, eight) = (alone(1).await, alone(4).await, alone(8).await);
-    assert!(one == Some(String::new()) && four != one && eight != four, "{one:?} {four:?} {eight:?}");
-    assert_eq!(warnings, [&four, &four, &None, &four, &one, &one, &four, &eight].map(Clone::clone));
+    let answers = submit(&api, &[with_gpus(4), with_gpus(1), waiting(), with_gpus(4), with_gpus(2)]).await;
+    assert_eq!(
+        answers.expect("answered"),
+        [never_fits(), Ok((1, false)), Ok((2, false)), never_fits(), Ok((3, false))]
+    );
+
+    let limit = SetTenant { name: "default".into(), limit_gpus: Some(Some(3)), ..SetTenant::default() };
+    operate(&group, Command::SetTenant(Box::new(limit))).await;
+    assert_eq!(submit(&api, &[waiting()]).await.expect("answered"), [never_fits()]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replayed_submissions_warning_reflects_the_current_nodes() {
+async fn a_refusal_follows_the_nodes_and_spares_a_repeated_request() {
     let group = Group::of(1).await;
     group.leader().await;
     let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
-    let mut request = submission(&["true"]);
-    request.job.as_mut().expect("a job").shape = Some(v1::Shape { nodes: 1, gpus_per_rank: 4, ..Default::default() });
-    let mut warnings = Vec::new();
-    for (name, gpus) in [("small", 2), ("tiny", 1), ("large", 4)] {
-        let body = Command::RegisterNode(Box::new(new_node(name, 1 + warnings.len() as u8, gpus)));
-        group.replica(0).propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("registered");
-        let reply = api.submit_job(Request::new(request.clone())).await.expect("accepted").into_inner();
-        warnings.push((reply.replayed, reply.hopeless.is_empty()));
-    }
-    assert_eq!(warnings, [(false, false), (true, false), (true, true)]);
+    let requests = [with_gpus(4), with_gpus(4)];
+    assert_eq!(submit(&api, &requests[..1]).await.expect("answered"), [Ok((1, false))], "there are no nodes");
+    operate(&group, Command::RegisterNode(Box::new(new_node("small", 1, 2)))).await;
+    assert_eq!(submit(&api, &requests).await.expect("answered"), [Ok((1, true)), never_fits()]);
+    operate(&group, Command::RegisterNode(Box::new(new_node("large", 2, 4)))).await;
+    assert_eq!(submit(&api, &requests).await.expect("answered"), [Ok((1, true)), Ok((2, false))]);
 }

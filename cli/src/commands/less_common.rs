@@ -12,7 +12,7 @@ pub const COMMANDS: &str = "checkpoint fence lock get watch bench join";
 
 const JOB_OPTIONS: &str = "--file --gpu-ids --rank-variables --open-mode --priority \
                            --retry-initial --retry-multiplier --retry-max --stall-startup --stall-pattern --stall-file \
-                           --signal-scope --region --max-price --return-after --data";
+                           --signal-scope --region --max-price --return-after --data --wait-for-nodes";
 
 /// The subcommands, options and positional values that each command omits.
 const OMITTED: [(&str, &str); 8] = [
@@ -23,7 +23,7 @@ const OMITTED: [(&str, &str); 8] = [
     ("ares run", JOB_OPTIONS),
     ("ares dev", JOB_OPTIONS),
     ("ares service deploy", JOB_OPTIONS),
-    ("ares update", "--priority --retry-initial --retry-multiplier --retry-max --stall-startup"),
+    ("ares update", "--priority --retry-initial --retry-multiplier --retry-max --stall-startup --wait-for-nodes"),
 ];
 
 const HEADING: &str = "Less common options";

@@ -3,10 +3,8 @@
 use api_model::request::Gpus;
 use proto::{Client, v1};
 
-use crate::connect::calls::{known, read_mode};
 use crate::exit::Failure;
 use crate::job::dependencies;
-use crate::partitions;
 use crate::values::size_mib;
 
 /// The group of these options in the help.
@@ -32,9 +30,6 @@ pub struct Needs {
     /// Memory per process, such as 16GiB; `none` restores the default
     #[arg(long, value_name = "SIZE", help_heading = WAITING)]
     pub mem: Option<String>,
-    /// Use the nodes and time limits of these partitions (see `ares partition list`)
-    #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = WAITING)]
-    pub partition: Vec<String>,
     /// Select nodes by label, within the job's partition; '' allows any
     #[arg(long, value_name = "EXPR", help_heading = WAITING)]
     pub constraint: Option<String>,
@@ -75,7 +70,7 @@ impl Needs {
             labels: Default::default(),
             parents: self.parents(client).await?.map(|after| v1::Parents { after }),
         };
-        Ok((needs != v1::NewNeeds::default() || !self.partition.is_empty()).then_some(needs))
+        Ok((needs != v1::NewNeeds::default()).then_some(needs))
     }
 
     async fn parents(&self, client: &Client) -> Result<Option<Vec<v1::After>>, Failure> {
@@ -86,18 +81,5 @@ impl Needs {
                 dependencies::resolve_ids(client, given).await?.map_or_else(|| dependencies::parse(given), Ok).map(Some)
             }
         }
-    }
-
-    /// Adds to the request for one job what follows from its partitions.
-    pub async fn bound(&self, client: &Client, request: &mut v1::UpdateJobRequest) -> Result<(), Failure> {
-        if self.partition.is_empty() && self.constraint.is_none() {
-            return Ok(());
-        }
-        let job_id = request.job_id;
-        let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await;
-        let spec = job.map_err(|error| known(error, job_id))?.spec.unwrap_or_default();
-        let all = partitions::all(client, false).await?;
-        partitions::moved(&all, &spec, &self.partition, request)
-            .map_err(|failure| failure.advise("ares partition list shows the nodes and time limits of each partition"))
     }
 }

@@ -24,10 +24,6 @@ pub struct Facts<'a> {
 
 /// The state that an array's remaining tasks are in, whatever its others do.
 pub const PENDING: &str = "PENDING";
-/// The label in which clients record a job's partitions, separated by commas.
-pub const PARTITION_LABEL: &str = "partition";
-/// The partition of a job without that label.
-pub const MAIN_PARTITION: &str = "main";
 
 impl JobFilter {
     pub fn has(&self, job: &Facts<'_>) -> bool {
@@ -43,21 +39,18 @@ impl JobFilter {
             whole,
             labels,
             except_users,
-            partitions,
             // Replicas check these on the stored job.
+            partitions: _,
             priority_classes: _,
             reservations: _,
             devices: _,
         } = self;
-        let named = job.labels.iter().find(|(key, _)| *key == PARTITION_LABEL);
-        let own_partitions = named.map_or(MAIN_PARTITION, |(_, names)| names);
         let is_within = || {
             let ended = job.ended_unix_ms;
             ended == 0 || ended >= *since_unix_ms && (*until_unix_ms == 0 || ended < *until_unix_ms)
         };
         is_one(users, |user| is_like(job.user, user))
             && except_users.iter().all(|user| user != job.user)
-            && is_one(partitions, |partition| own_partitions.split(',').any(|own| own == partition))
             && is_one(tenants, |tenant| tenant == job.tenant)
             && is_one(names, |name| is_like(job.name, name))
             && is_one(states, |state| state == job.state || job.has_rest && state == PENDING)
@@ -126,8 +119,6 @@ mod tests {
             (JobFilter { labels: texts(&["run=a=*", "stage"]), ..Default::default() }, true),
             (JobFilter { labels: texts(&["run", "stage=eval"]), ..Default::default() }, false),
             (JobFilter { except_users: texts(&["ann"]), ..Default::default() }, false),
-            (JobFilter { partitions: texts(&["gpu", MAIN_PARTITION]), ..Default::default() }, true),
-            (JobFilter { partitions: texts(&["gpu"]), ..Default::default() }, false),
             (JobFilter { whole: true, ..Default::default() }, false),
             (JobFilter { since_unix_ms: 9, ..Default::default() }, true),
         ] {

@@ -5,6 +5,7 @@ pub mod gpu_share;
 pub mod image;
 pub mod lease;
 mod note;
+pub mod partition;
 pub mod restore;
 pub mod sought;
 pub mod trace;

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from . import _environment, _needed_variables, _options, _parent, _project, _settings, _sweeps, _umask
-from ._errors import CannotRunWarning, warn_if_hopeless
+from ._errors import CannotRunWarning, pass_on_warning
 from ._job import Job, once, pages, warn_of_remainder
 from ._options import Options
 from ._scripts import Scripts
@@ -71,7 +71,7 @@ class Cluster:
         if "upload" in submission:
             submission = Upload(self._transport, submission, project.env_files).send(submission)
         answer = self.request("POST", "/v1/jobs", _umask.added(submission), key=key)
-        warn_if_hopeless(answer)
+        pass_on_warning(answer)
         return self.job(answer["id"])
 
     def preview(self, command: Sequence[str | os.PathLike[str]], **options: Unpack[Options]) -> dict[str, Any]:

@@ -86,13 +86,10 @@ class RemoteTraceback(AresError):
 
 
 class CannotRunWarning(UserWarning):
-    """A job was accepted that no machine of the cluster could run. It waits for other machines."""
+    """A service was deployed with `wait_for_nodes`, and no present node can run it."""
 
 
-def warn_if_hopeless(answer: dict[str, Any], depth: int = 1) -> None:
+def pass_on_warning(answer: dict[str, Any], depth: int = 1) -> None:
     """`depth`: so many functions of this package stand between this one and the user's line."""
     if answer.get("warning"):
         warnings.warn(answer["warning"], stacklevel=depth + 2)
-    if answer["hopeless"]:
-        told = f"job {answer['id']} can't run now: {answer['hopeless']}. It waits until that changes"
-        warnings.warn(told, CannotRunWarning, stacklevel=depth + 2)

@@ -23,7 +23,7 @@ from . import _calls, _code, _environment, _keys, _needed_variables, _options, _
 from ._calls import Batch, Call
 from ._cluster import Cluster
 from ._ends import Ends
-from ._errors import AresError, Refused, TooLarge, Unreachable, warn_if_hopeless
+from ._errors import AresError, Refused, TooLarge, Unreachable, pass_on_warning
 from ._job import Job
 from ._options import Options
 from ._runner import CALLS
@@ -250,7 +250,7 @@ class Executor(concurrent.futures.Executor):
             if not is_array:
                 fields.pop("array_limit", None)
             room = _calls.JOB_BYTES - len(json.dumps(fields)) - 1024
-            named, calls, hopeless = self._key if key is None else _keys.checked(key), "", None
+            named, calls, warned = self._key if key is None else _keys.checked(key), "", None
             version, outdated = "", []
             upload = self._upload_for(fn, tasks) if "upload" in fields else None
             if named is not None:
@@ -292,12 +292,12 @@ class Executor(concurrent.futures.Executor):
                             submitted.append(futures[place])
                         unanswered = None
                         expect(whole, ids)
-                    first, hopeless = first + count, answer if answer["hopeless"] or "warning" in answer else hopeless
+                    first, warned = first + count, answer if "warning" in answer else warned
             # Only now, so that they go on if their successors are refused.
             for whole in outdated:
                 self.cluster.job(whole).cancel()
-            if hopeless:
-                warn_if_hopeless(hopeless, depth=2)
+            if warned:
+                pass_on_warning(warned, depth=2)
         except BaseException as error:
             if unanswered and not isinstance(error, Exception):
                 self._take_back(unanswered)

@@ -18,7 +18,7 @@ from typing import IO, TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
 from . import _calls, _options
-from ._errors import JobFailed, Refused, TooLarge, warn_if_hopeless
+from ._errors import JobFailed, Refused, TooLarge, pass_on_warning
 from ._options import Changes
 from ._runner import RESULT
 from ._transport import AGENT_ANSWERS_S, ANSWERS_S, Messages, Request, Transport
@@ -222,7 +222,7 @@ class Job:
 
     def update(self, **changes: Unpack[Changes]) -> None:
         """Changes its time limit or priority, or while it waits its options: `update(gpus=4, tenant="lab")`."""
-        warn_if_hopeless(self._transport.json(Request("POST", f"{self._path}/update", body=_options.fields(changes))))
+        pass_on_warning(self._transport.json(Request("POST", f"{self._path}/update", body=_options.fields(changes))))
 
     def resubmit(
         self,

@@ -39,7 +39,7 @@ ENDED = ("SUCCEEDED", "FAILED", "CANCELLED", "TIMED_OUT", "SKIPPED")
 # result.
 INCIDENTAL = frozenset(
     {"name", "labels", "tenant", "priority", "priority_class", "nice", "stdout", "stderr", "mail_types", "mail_user"}
-    | {"hold", "begin", "deadline", "after", "reservation", "array_limit", "exclude"}
+    | {"hold", "begin", "deadline", "after", "reservation", "array_limit", "exclude", "partitions", "wait_for_nodes"}
     | {"limit_ms", "mem_mib_per_rank", "lease_ttl_ms", "kill_grace_ms", "checkpoint_signal", "warning"}
     | {"retries", "retry_initial_ms", "retry_max_ms", "retry_on", "no_requeue"}
     | {"stall_timeout_ms", "stall_startup_ms", "stall_pattern", "stall_file", "signal_scope", "persist"}

@@ -38,7 +38,7 @@ class Options(Fields, total=False):
         ready="/health"   a server on $PORT; its clients have after=[{"job": job, "kind": "ready"}]
         inputs=[(job, "out")]  once that job has succeeded, with a copy of its file or directory; or "17:out", or
                           "17@now:out" as it is now, "17:out:ro" read-only, "17:%a.tar" and "20_%a:out" by task index
-        name, tenant, priority_class, retries, image, labels, hold
+        name, tenant, partition, priority_class, retries, image, labels, hold, wait_for_nodes
         begin, deadline   a datetime; without a zone it is local time
 
     The others are the fields of a submission, which /docs of each replica describes.
@@ -47,6 +47,7 @@ class Options(Fields, total=False):
     time_limit: str | float | timedelta
     gpus: float
     gpu_mem: str
+    partition: str
     cores: int
     mem: str
     begin: str | datetime
@@ -92,6 +93,9 @@ class Changes(TypedDict, total=False):
     nodes: int
     nodelist: Sequence[str]
     exclude: Sequence[str]
+    partition: str
+    partitions: Sequence[str]
+    wait_for_nodes: bool
     topology: str
     mix_types: bool
     min_gpu_mem_mib: int
@@ -213,4 +217,5 @@ SHORT: dict[str, tuple[str, Any]] = {
     "cores": ("cores_per_rank", _plain),
     "mem": ("mem_mib_per_rank", _mib),
     "gpu_mem": ("gpu_mem_mib", _mib),
+    "partition": ("partitions", lambda names: names.split(",") if isinstance(names, str) else names),
 }

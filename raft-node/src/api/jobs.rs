@@ -45,7 +45,6 @@ use super::security::users::ResponseStream;
 use super::{Api, requests};
 use crate::auth::authenticate::Person;
 use crate::auth::rbac::explain_rejection;
-use crate::raft::state::submitted_jobs::SubmittedJob;
 use crate::replica::Applied;
 use filter::ListQuery;
 use history::HistoryReadError;
@@ -195,14 +194,11 @@ impl v1::jobs_server::Jobs for Api {
         let (id, user) = self.owner(person.clone(), &request.request_id, JobId(job_id), &request.user)?;
         let warning = self.nice_warning(person.as_ref(), request.nice.unwrap_or(0));
         let update = self.job_update(request)?;
-        let has_needs = update.needs.is_some() || !update.options.is_empty();
         let cmd = Cmd { request: Some(id), actor: user, body: Command::UpdateJob(update) };
-        self.committed(self.replica.propose(self.restricted(person.as_ref(), cmd)?).await)?;
-        let changed = has_needs
-            .then(|| self.replica.with_state(|state| SubmittedJob::from_state(state, JobId(job_id))))
-            .flatten();
-        let hopeless = changed.map(|job| self.hopeless(&job)).unwrap_or_default();
-        Ok(Response::new(v1::UpdateJobReply { hopeless, warning }))
+        let cmd = self.restricted(person.as_ref(), cmd)?;
+        self.check_feasible(&cmd).await?;
+        self.committed(self.replica.propose(cmd).await)?;
+        Ok(Response::new(v1::UpdateJobReply { warning, ..Default::default() }))
     }
 
     async fn record_checkpoint(

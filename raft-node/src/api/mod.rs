@@ -73,7 +73,7 @@ pub struct Api {
     silence: leader_view::LeaderView,
     refusals: denied_calls::DeniedCalls,
     readings: job_permits::AuditedReads,
-    hopeless: feasibility::FeasibilityCache,
+    feasibility: feasibility::FeasibilityCache,
     figures: metrics::MetricsState,
     links: federation::PartnerLinks,
     proxy: proxy::ProxyHandle,
@@ -91,7 +91,7 @@ pub struct Api {
 impl Api {
     pub fn new(replica: Replica, board: LeaderHandle, join_token: impl Into<Secret>) -> Self {
         let cluster = replica.cluster().to_string().into();
-        let (tables, outlooks, silence, refusals, readings, hopeless, figures, judging) = Default::default();
+        let (tables, outlooks, silence, refusals, readings, feasibility, figures, judging) = Default::default();
         let roll = MemberList::new(replica.clone());
         Self {
             replica,
@@ -107,7 +107,7 @@ impl Api {
             silence,
             refusals,
             readings,
-            hopeless,
+            feasibility,
             figures,
             links: Default::default(),
             proxy: Default::default(),
@@ -143,7 +143,7 @@ impl Api {
         let Some((node, body)) = follow_up else { return self.committed(self.replica.propose(first).await) };
         let both = vec![first, Cmd { request: None, actor: format!("node {}", node.0), body }];
         let answers = self.replica.proposer().propose_all(both).await;
-        self.committed(answers.and_then(|mut answers| answers.swap_remove(0).0))
+        self.committed(answers.and_then(|mut answers| answers.swap_remove(0)))
     }
 
     fn committed(&self, answer: ProposeResult) -> Result<Committed, Status> {

@@ -29,8 +29,8 @@ const DEFAULT_KILL_GRACE_MS: u64 = 5_000;
 pub(super) const MAX_RANK_GPUS: u32 = 112;
 pub(super) const MAX_RANK_CORES: u32 = 4_096;
 
-/// The command for a submission. `pins_images`: the cluster is at the latest level, and so can store an image's version.
-pub(super) fn submit(job: v1::JobSpec, pins_images: bool) -> Result<SubmitJob, Status> {
+/// The command for a submission.
+pub(super) fn submit(job: v1::JobSpec, is_at_latest_level: bool) -> Result<SubmitJob, Status> {
     let v1::JobSpec {
         name,
         priority,
@@ -54,6 +54,8 @@ pub(super) fn submit(job: v1::JobSpec, pins_images: bool) -> Result<SubmitJob, S
         array,
         nice,
         no_requeue,
+        partitions,
+        wait_for_nodes,
         stall_timeout_ms,
         stall_startup_ms,
         devices,
@@ -115,8 +117,9 @@ pub(super) fn submit(job: v1::JobSpec, pins_images: bool) -> Result<SubmitJob, S
         // Set only by a resubmission.
         again_of: JobId(0),
         abroad: policy.map(read_federation_policy),
-        partitions: Vec::new(),
-        wait_for_nodes: false,
+        partitions,
+        // Below the latest level, no job is refused for a lack of nodes.
+        wait_for_nodes: wait_for_nodes && is_at_latest_level,
     };
     let name = name_or_default(name, &argv, attached.as_ref().is_some_and(|it| !it.script.is_empty()));
     let mut spec = JobSpec {
@@ -165,7 +168,7 @@ pub(super) fn submit(job: v1::JobSpec, pins_images: bool) -> Result<SubmitJob, S
         nodes.inputs = true;
         nodes.task_inputs = inputs.iter().any(|input| input.task.is_some());
     }
-    if pins_images && !container.image.is_empty() && !container.image.contains('@') {
+    if is_at_latest_level && !container.image.is_empty() && !container.image.contains('@') {
         spec.shape.node_selector.get_or_insert_default().image_pins = true;
     }
     let persist = read_persist(&persist, &cwd, &mut fields);
@@ -439,6 +442,7 @@ pub(super) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpe
         tenant: state.tenants.get(&job.tenant).map(|tenant| tenant.name.clone()).unwrap_or_default(),
         queue: state.queues.get(&job.queue).map(|queue| queue.name.clone()).unwrap_or_default(),
         hold: job.holds.user,
+        partitions: state.partitions_to_submit(&job.spec),
         ..fields(&job.spec, gpu_types, body)
     }
 }
@@ -543,6 +547,8 @@ pub(super) fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>
         checkpoint_signal: u32::from(spec.checkpoint_signal()),
         nice: i32::from(spec.nice()),
         no_requeue: spec.no_requeue(),
+        partitions: spec.partitions().to_vec(),
+        wait_for_nodes: spec.waits_for_nodes(),
         stall_timeout_ms: spec.stall().timeout_ms,
         stall_startup_ms: spec.stall().startup_ms,
         reservation: spec.reservation().to_owned(),

@@ -6,8 +6,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use statemachine::Outcome;
 
-use super::state::submitted_jobs::SubmittedJob;
-
 /// A finished snapshot on this machine, which openraft passes from the state machine to the network.
 pub use statemachine::storage::Snapshot as SnapshotFiles;
 
@@ -28,9 +26,6 @@ pub struct ApplyReply {
     pub outcomes: Vec<Outcome>,
     /// The keyspace's revision after the entry.
     pub revision: u64,
-    /// The job that each outcome names, if any. Set only on the replica that proposed the entry.
-    #[serde(skip)]
-    pub made: Vec<Option<SubmittedJob>>,
 }
 
 /// A replica's addresses.

@@ -131,6 +131,15 @@ pub struct JobRequest {
     /// Keep the job within one block, rack or switch: rack:require (wait for one) or rack:prefer (if possible)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "LEVEL:HOW", help_heading = MACHINES)]
     pub topology: String,
+    /// Use the nodes and limits of this partition, or of any of several (see `ares partition list`) [default: the site's]
+    #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = MACHINES)]
+    #[serde(rename = "partitions")]
+    #[schemars(length(max = 64))]
+    #[schemars(description = "The job may run in any of these partitions; by default in the site's")]
+    pub partition: Vec<String>,
+    /// Accept the job even if the present nodes could never run it, and wait for others to join
+    #[arg(long, help_heading = MACHINES)]
+    pub wait_for_nodes: bool,
     /// Select nodes by label: KEY=VALUE, KEY!=VALUE or KEY, combined with & (and) or | (or), such as 'ssd&rack!=r1'
     #[arg(long, default_value = "", hide_default_value = true, value_name = "EXPR", help_heading = MACHINES)]
     pub constraint: String,
@@ -548,6 +557,8 @@ impl JobRequest {
             priority,
             nice,
             no_requeue,
+            partition,
+            wait_for_nodes,
             priority_class,
             tenant,
             reservation,
@@ -743,6 +754,8 @@ impl JobRequest {
             deadline_unix_ms: deadline.value(),
             after: after.into_iter().map(|dependency| v1::After::from(&dependency.value())).collect(),
             reservation,
+            partitions: partition,
+            wait_for_nodes,
             array,
             labels: label.into_iter().map(Input::value).collect(),
             image,

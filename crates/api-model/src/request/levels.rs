@@ -29,8 +29,14 @@ pub fn check_level(name: &str, level: u32) -> Result<(), String> {
     Ok(())
 }
 
+const PARTITIONS: NewField = NewField { flag: "--partition", key: "partitions" };
+
+/// `wait_for_nodes` needs no gate: below the level, every job waits for nodes.
 impl NeedsLevel for v1::JobSpec {
     fn new_field(&self) -> Option<NewField> {
+        if !self.partitions.is_empty() {
+            return Some(PARTITIONS);
+        }
         let body = self.body.as_ref()?;
         if body.parent.is_some() {
             return Some(NewField { flag: "a job without --upload from another job's directory", key: "parent" });
@@ -52,6 +58,12 @@ impl NeedsLevel for v1::UpdateJobRequest {
     fn new_field(&self) -> Option<NewField> {
         if self.limit_change_ms != 0 {
             return Some(NewField { flag: "a time limit with + or -", key: "limit_change_ms" });
+        }
+        if self.option_names.iter().any(|name| name == "partition") {
+            return Some(PARTITIONS);
+        }
+        if self.option_names.iter().any(|name| name == "wait_for_nodes") {
+            return Some(NewField { flag: "--wait-for-nodes", key: "wait_for_nodes" });
         }
         None
     }
@@ -131,10 +143,11 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_and_each_new_kind_of_input_are_gated() {
+    fn a_partition_a_parent_and_each_new_kind_of_input_are_gated() {
         let is_new = |request: &str| {
             serde_json::from_str::<crate::request::JobRequest>(request).unwrap().into_spec().new_field().is_some()
         };
+        assert!(is_new(r#"{"partitions": ["short"]}"#) && !is_new(r#"{"wait_for_nodes": true}"#));
         assert!(is_new(r#"{"parent": {"job": 1, "root": "/w"}}"#));
         for field in ["now", "read_only", "same_index"] {
             assert!(is_new(&format!(r#"{{"inputs": [{{"job": 1, "path": "a", "{field}": true}}]}}"#)), "{field}");
@@ -153,7 +166,7 @@ mod tests {
             shape: _, body: _, image: _, after: _, nice: _, devices: _, abroad: _, no_requeue: _, stall_timeout_ms: _,
             stall_startup_ms: _, name: _, priority: _, limit_ms: _, lease_ttl_ms: _, kill_grace_ms: _, retry: _,
             labels: _, tenant: _, queue: _, hold: _, begin_unix_ms: _, deadline_unix_ms: _, priority_class: _,
-            checkpoint_signal: _, reservation: _, array: _, explicit_options: _,
+            checkpoint_signal: _, reservation: _, array: _, explicit_options: _, partitions: _, wait_for_nodes: _,
         } = Default::default();
         let v1::Shape {
             min_gpu_mem_mib: _, gpu_share_milli: _, gpu_share_mib: _, whole_nodes: _, nodes: _, ranks_per_node: _,

@@ -144,7 +144,10 @@ fn has_no_size(job: &Parts) -> bool {
 }
 
 fn takes_any_node(job: &Parts) -> bool {
-    job.shape.nodelist.is_empty() && job.spec.reservation.is_empty() && job.spec.abroad.is_none()
+    job.shape.nodelist.is_empty()
+        && job.spec.partitions.is_empty()
+        && job.spec.reservation.is_empty()
+        && job.spec.abroad.is_none()
 }
 
 /// Servers and shells resume nothing, and a job that may move to a partner cluster cannot take its files along.

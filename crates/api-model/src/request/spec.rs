@@ -52,6 +52,8 @@ impl Flags {
             array,
             nice,
             no_requeue,
+            partitions,
+            wait_for_nodes,
             stall_timeout_ms,
             stall_startup_ms,
             devices,
@@ -140,6 +142,7 @@ impl Flags {
         flags.push_if(mem_mib_per_rank > 0, "--mem", FlagValue::Mib(mem_mib_per_rank));
         flags.text_if(min_bandwidth_mbps > 0, "--min-bandwidth", format!("{min_bandwidth_mbps}MB/s"));
         flags.text("--topology", topology);
+        flags.text("--partition", partitions.join(","));
         flags.text("--constraint", constraint);
         flags.text("--nodelist", nodelist.join(","));
         flags.text("--exclude", exclude.join(","));
@@ -190,6 +193,7 @@ impl Flags {
         flags.0.extend(abroad.map(Self::from_federation).unwrap_or_default().0);
         flags.push_if(mix_types, "--mix-types", FlagValue::Switch);
         flags.push_if(no_requeue, "--no-requeue", FlagValue::Switch);
+        flags.push_if(wait_for_nodes, "--wait-for-nodes", FlagValue::Switch);
         flags
     }
 
@@ -240,6 +244,8 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("devices", "--device"),
     ("nice", "--nice"),
     ("no_requeue", "--no-requeue"),
+    ("partitions", "--partition"),
+    ("wait_for_nodes", "--wait-for-nodes"),
     ("shape.nodes", "--nodes"),
     ("shape.ranks_per_node", "--ranks-per-node"),
     ("shape.gpus_per_rank", "--gpus"),

@@ -33,6 +33,8 @@ options! {
     Nodes "nodes" "--nodes" "nodes" ["NumNodes", "ReqNodes"];
     Nodelist "nodelist" "--set-nodelist" "nodelist" ["ReqNodeList", "NodeList"];
     Exclude "exclude" "--exclude" "exclude" ["ExcNodeList"];
+    Partition "partition" "--partition" "partitions" ["Partition"];
+    WaitForNodes "wait_for_nodes" "--wait-for-nodes" "wait_for_nodes" [];
     Topology "topology" "--topology" "topology" [];
     MixTypes "mix_types" "--mix-types" "mix_types" [];
     MinGpuMem "min_gpu_mem" "--min-gpu-mem" "min_gpu_mem_mib" [];

@@ -99,6 +99,10 @@ pub struct Job {
     pub server: Option<JobServer>,
     /// Signal that asks a preempted attempt to save its work; null means SIGTERM.
     pub checkpoint_signal: Option<u32>,
+    /// The job may run in any of these.
+    pub partitions: Vec<String>,
+    /// It was accepted whether or not the present nodes can run it.
+    pub wait_for_nodes: bool,
     /// The reservation that the job runs in.
     pub reservation: Option<String>,
     /// Earliest start time.
@@ -280,6 +284,8 @@ impl Job {
             array: _,
             nice,
             no_requeue,
+            partitions: _,
+            wait_for_nodes,
             stall_timeout_ms,
             stall_startup_ms,
             devices,
@@ -374,6 +380,8 @@ impl Job {
             ready: non_empty(&ready),
             server: job.server.as_ref().map(JobServer::new),
             stalled_since: Timestamp::optional(job.stalled_since_unix_ms),
+            partitions: job.spec.as_ref().map(v1::JobSpec::listed_partitions).unwrap_or_default(),
+            wait_for_nodes,
             reservation: non_empty(&reservation),
             begin: Timestamp::optional(begin_unix_ms),
             deadline: Timestamp::optional(deadline_unix_ms),

@@ -91,6 +91,8 @@ pub fn spec() -> v1::JobSpec {
         array: Some(v1::Array { ranges: vec![v1::IndexRange { first: 2, last: 11 }], throttle: 3 }),
         nice: -300,
         no_requeue: true,
+        partitions: vec!["short".into(), "long".into()],
+        wait_for_nodes: true,
         devices: HashMap::from([("fpga".into(), 2)]),
         abroad: Some(v1::Abroad {
             clusters: vec!["berlin".into()],

@@ -112,7 +112,7 @@ pub struct Submitted {
     pub revision: u64,
     pub request_id: String,
     pub directory: Option<String>,
-    /// Why no current node can run the job; it waits for new nodes.
+    /// Always null: a job that can never start is refused.
     pub hopeless: Option<String>,
     /// What the cluster did not grant as requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,7 +130,7 @@ impl Submitted {
             revision: reply.revision,
             request_id: proto::request_text(request_id),
             directory: non_empty(directory),
-            hopeless: non_empty(&reply.hopeless),
+            hopeless: None,
             warning: non_empty(&reply.warning),
             why: why.map(Why::new),
         }

@@ -297,6 +297,7 @@ fn job(bytes: usize) -> v1::JobSpec {
         name: NAME.to_owned(),
         shape: Some(v1::Shape { gpus_per_rank: 1, gpu_types: vec![NO_SUCH_GPU.to_owned()], ..Default::default() }),
         body: Some(v1::Body { argv: vec!["x".repeat(bytes)], ..Default::default() }),
+        wait_for_nodes: true,
         ..Default::default()
     }
 }

@@ -64,7 +64,7 @@ fn spec() -> v1::JobSpec {
     };
     let (mail_types, mail_user) = (vec!["END".into()], "ann@example.org".into());
     let attached = Some(v1::Attached { stdout: "/out".into(), mail_types, mail_user, ..Default::default() });
-    let labels = [("comment", "sweep"), ("tasks", "4"), (client::partitions::LABEL, "gpu")];
+    let labels = [("comment", "sweep"), ("tasks", "4")];
     v1::JobSpec {
         name: "train".into(),
         priority: 5,
@@ -80,6 +80,7 @@ fn spec() -> v1::JobSpec {
         reservation: "course".into(),
         devices: [("matlab".to_owned(), 1)].into(),
         no_requeue: true,
+        partitions: vec!["gpu".into()],
         ..Default::default()
     }
 }

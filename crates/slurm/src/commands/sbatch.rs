@@ -11,7 +11,6 @@ use client::global::Global;
 use client::input::excerpt::Source;
 use client::input::shell_script::arguments_of;
 use client::output::while_read;
-use client::partitions::MAIN;
 use client::process::interrupt_message::InterruptMessage;
 use client::submit::script_lines::{Mark, directive_words, header};
 use client::submit::slurm_site::SiteSettings;
@@ -96,9 +95,6 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         };
         while_read(message.as_bytes())?;
         drop(words);
-        if !reply.hopeless.is_empty() {
-            eprintln!("sbatch: job {} cannot run on the current nodes and will wait: {}", reply.job_id, reply.hopeless);
-        }
         client::messages::accepted::print_warning("sbatch", &reply.warning);
         client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("sbatch: {warning}"));
         if !is_waited_for {
@@ -242,10 +238,10 @@ fn batch_pattern(pattern: &str, is_array: bool) -> String {
 
 /// When the job would start.
 async fn preview(client: &Client, request: v1::SubmitJobRequest) -> Result<ExitCode, SlurmError> {
-    let partition = request.job.as_ref().and_then(|job| job.labels.get(client::partitions::LABEL).cloned());
+    let partition = request.job.as_ref().and_then(|job| job.body.as_ref()?.env.get("SLURM_JOB_PARTITION").cloned());
     let begin_ms = request.job.as_ref().map_or(0, |job| job.begin_unix_ms);
     let why = client.preview_job(request).await.map_err(refused)?;
-    let partition = partition.unwrap_or_else(|| MAIN.to_owned());
+    let partition = partition.unwrap_or_default();
     let cpus: u32 = why.parts.iter().map(|part| part.cores).sum();
     let nodes = job_runtime::slurm_env::hostlist(why.parts.iter().map(|part| part.node.as_str()));
     let starts = match (why.parts.is_empty(), why.latest_unix_ms) {

@@ -478,9 +478,6 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let (job_id, follower) = (reply.job_id, Follower::new(&client, global).answered());
     client::messages::accepted::print_warning("srun", &reply.warning);
     client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("srun: {warning}"));
-    if !reply.hopeless.is_empty() {
-        eprintln!("srun: job {job_id} cannot run on the current nodes and will wait: {}", reply.hopeless);
-    }
     let mut running = std::pin::pin!(run_within(line, &spec, &follower, job_id));
     let code = tokio::select! {
         ended = &mut running => {

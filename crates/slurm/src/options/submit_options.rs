@@ -111,6 +111,7 @@ pub const SHARED: &[Opt] = &[
     opt("sockets-per-node", '\0', Value, Idle),
     opt("spread-job", '\0', Nothing, Warns("set the number of nodes with --nodes")),
     opt("ready", '\0', Value, But("Ares only: as for ares submit")),
+    opt("wait-for-nodes", '\0', Nothing, But("Ares only: as for ares submit")),
     opt("stall-file", '\0', Value, But("Ares only: as for ares submit")),
     opt("stall-pattern", '\0', Value, But("Ares only: as for ares submit")),
     opt("stall-startup", '\0', Value, But("Ares only: as for ares submit")),

@@ -85,11 +85,6 @@ impl Accounts {
         users.into_iter().cloned().collect()
     }
 
-    /// The longest time limit that the account and those above it allow; `u64::MAX` if they allow any.
-    pub fn max_limit_ms(&self, account: &str) -> u64 {
-        self.chain(account).map(|tenant| tenant.max_limit_ms).filter(|ms| *ms > 0).min().unwrap_or(u64::MAX)
-    }
-
     /// The lowest value of a limit in the account and those above it.
     pub fn lowest(&self, account: &str, limit: fn(&v1::Tenant) -> Option<u32>) -> Option<u32> {
         self.chain(account).filter_map(limit).min()

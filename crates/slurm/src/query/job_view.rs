@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use api_model::view::{self, Clock, Ran};
 use client::array::{all_indexes, never_started, nth_of, unheld};
 use client::output::humanize::{numbered, parent};
-use client::partitions;
 use client::submit::slurm_site::SiteSettings;
 use job_runtime::output_pattern::expand_pattern;
 use job_runtime::slurm_env::hostlist;
@@ -332,7 +331,7 @@ impl SlurmJob {
     }
 
     pub fn partition(&self) -> String {
-        self.spec.labels.get(partitions::LABEL).cloned().unwrap_or_else(|| partitions::MAIN.to_owned())
+        self.spec.listed_partitions().join(",")
     }
 
     pub fn account(&self) -> String {

@@ -63,10 +63,13 @@ pub async fn translate(
     environment::fill_from_options(&mut draft, line, size.tasks, per_node)?;
     fill_placement(&mut draft, line, size, &machines)?;
     fill_priority(&mut draft, client, line).await?;
-    let account_max_ms = fill_account(&mut draft, client, line).await?;
+    fill_account(&mut draft, client, line).await?;
     let is_one_node = size.nodes == Some(1) || line.value("gpus") == Some("1");
-    let constraint = line.value("constraint").map(|text| constraint::expand(text, is_one_node)).transpose()?;
-    let limit_ms = fill_partitions(&mut draft, line, &chosen, &constraint.unwrap_or_default(), &site, account_max_ms)?;
+    if let Some(text) = line.nonempty("constraint") {
+        set!(draft.constraint = constraint::expand(text, is_one_node)?);
+    }
+    fill_partitions(&mut draft, line, &chosen);
+    let limit_ms = fill_time_limit(&mut draft, line, &site)?;
     timing::fill_signals(&mut draft, line, &site, limit_ms)?;
     timing::fill_start(&mut draft, client, line, name).await?;
     fill_supervision(&mut draft, line);
@@ -99,6 +102,9 @@ fn fill_placement(draft: &mut Draft, line: &Line, size: Size, machines: &[&v1::N
     }
     if let Some(reservation) = line.nonempty("reservation") {
         set!(draft.reservation = reservation.to_owned());
+    }
+    if line.has("wait-for-nodes") {
+        set!(draft.wait_for_nodes = true);
     }
     if let Some(segment) = line.number("segment")?
         && segment::needs_one_switch(segment, size.nodes, machines)?
@@ -151,8 +157,7 @@ async fn priority_class(client: &Client, qos: &str) -> Result<Option<String>, Sl
     Ok(Some(lower))
 }
 
-/// Returns the longest time limit that the account allows.
-async fn fill_account(draft: &mut Draft, client: &Client, line: &Line) -> Result<u64, SlurmError> {
+async fn fill_account(draft: &mut Draft, client: &Client, line: &Line) -> Result<(), SlurmError> {
     let accounts = Accounts::load(client).await?;
     let account = match line.value("account") {
         Some(name) => accounts.stored_name(name),
@@ -164,39 +169,27 @@ async fn fill_account(draft: &mut Draft, client: &Client, line: &Line) -> Result
     if !account.is_empty() {
         set!(draft.tenant = account.clone());
     }
-    Ok(accounts.max_limit_ms(shown))
+    Ok(())
 }
 
-/// Restricts the job to its partitions, and to `constraint` within them. Returns its time limit; 0 for none.
-fn fill_partitions(
-    draft: &mut Draft,
-    line: &Line,
-    chosen: &[&v1::Partition],
-    constraint: &str,
-    site: &SiteSettings,
-    account_max_ms: u64,
-) -> Result<u64, SlurmError> {
-    let grace_ms = optional_ms("--kill-grace", site.kill_grace.as_deref().unwrap_or_default())?;
-    if site.kill_grace.is_some() {
-        set!(draft.kill_grace = Input::Value(grace_ms));
+/// A job that names no partition is sent without one, so that the site's rules can choose it.
+fn fill_partitions(draft: &mut Draft, line: &Line, chosen: &[&v1::Partition]) {
+    if line.nonempty("partition").is_some() {
+        set!(draft.partition = line.list("partition"));
     }
-    let requested_ms = timing::requested_limit_ms(line)?;
-    let (constraint, mut limit_ms) = partitions::bounded(chosen, constraint, requested_ms, grace_ms)?;
-    // A limit that the user did not ask for must not get the job refused.
-    if requested_ms == 0 {
-        limit_ms = limit_ms.min(account_max_ms.saturating_sub(vocabulary::grace::counted_ms(grace_ms)));
+    // The cluster replaces the value by the partitions that it has stored.
+    let names: Vec<&str> = chosen.iter().map(|partition| partition.name.as_str()).collect();
+    draft.add_variable("SLURM_JOB_PARTITION", &names.join(","));
+}
+
+/// Returns the requested time limit; 0 for none.
+fn fill_time_limit(draft: &mut Draft, line: &Line, site: &SiteSettings) -> Result<u64, SlurmError> {
+    if let Some(grace) = &site.kill_grace {
+        set!(draft.kill_grace = Input::Value(optional_ms("--kill-grace", grace)?));
     }
-    // `--time=0` overrides the site's default too.
-    if limit_ms > 0 || line.has("time") {
+    let limit_ms = timing::requested_limit_ms(line)?;
+    if line.has("time") {
         set!(draft.time_limit = Input::Value(limit_ms));
-    }
-    if !constraint.is_empty() {
-        set!(draft.constraint = constraint);
-    }
-    let names = chosen.iter().map(|partition| partition.name.as_str()).collect::<Vec<_>>().join(",");
-    draft.add_variable("SLURM_JOB_PARTITION", &names);
-    if names != partitions::MAIN {
-        draft.add_label(partitions::LABEL, names);
     }
     Ok(limit_ms)
 }
@@ -307,20 +300,14 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_adds_its_constraint_and_default_time_limit_to_a_job() {
-        let gpu = v1::Partition {
-            name: "gpu".into(),
-            constraint: "a100".into(),
-            default_limit_ms: 5_400_000,
-            ..Default::default()
-        };
-        let mut draft = Draft::default();
-        fill_partitions(&mut draft, &read(""), &[&gpu], "ssd", &SiteSettings::default(), u64::MAX).expect("no excess");
-        assert_eq!(draft.variable("SLURM_JOB_PARTITION"), Some("gpu"));
-        let request = draft.job.request;
-        assert_eq!(request.constraint, "a100&ssd");
-        assert_eq!(request.time_limit, Input::Value(5_400_000));
-        assert_eq!(request.label, [Input::Value(("partition".to_owned(), "gpu".to_owned()))]);
+    fn a_job_is_sent_with_a_partition_only_if_it_names_one() {
+        let gpu = v1::Partition { name: "gpu".into(), ..Default::default() };
+        for (options, sent) in [("", &[][..]), ("-p gpu", &["gpu"])] {
+            let mut draft = Draft::default();
+            fill_partitions(&mut draft, &read(options), &[&gpu]);
+            assert_eq!(draft.variable("SLURM_JOB_PARTITION"), Some("gpu"));
+            assert_eq!(draft.job.request.partition, sent);
+        }
     }
 
     #[test]

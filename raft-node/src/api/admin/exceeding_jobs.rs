@@ -60,7 +60,7 @@ fn lowest<T: Ord>(state: &State, job: &Job, limit: impl Fn(&Tenant) -> Option<T>
 fn time(state: &State, job: &Job) -> Option<Excess> {
     let grace_ms = vocabulary::grace::counted_ms(job.spec.kill_grace_ms);
     let of_tenants = lowest(state, job, |tenant| Some(tenant.policy.max_limit_ms).filter(|ms| *ms > 0));
-    let partition = job.spec.labels.get("partition").and_then(|name| state.meta.partitions.get(name));
+    let partition = state.meta.partitions.get(&job.spec.listed_partitions().join(","));
     let of_partition = partition.map(|partition| partition.max_limit_ms).filter(|ms| *ms > 0);
     let max_ms = of_tenants.map(|ms| ms.saturating_sub(grace_ms)).into_iter().chain(of_partition).min()?;
     (!(1..=max_ms).contains(&job.spec.limit_ms)).then(|| Excess {

@@ -12,7 +12,6 @@ use tonic::Status;
 use super::links::{INTERACTIVE_TIMEOUT, PartnerLink};
 use super::partner_service::{GUEST, stand_in};
 use crate::api::{Api, spec};
-use crate::raft::state::submitted_jobs::SubmittedJob;
 
 /// Maximum number of partners queried for one job's estimate.
 const MAX_QUERIED_PARTNERS: usize = 5;
@@ -66,31 +65,6 @@ pub(super) async fn request_estimate(link: PartnerLink, needs: v1::EstimateReque
 }
 
 impl Api {
-    /// Why no existing node, here or in an eligible partner, can run the job; empty if one can, or if that is unknown.
-    pub(in crate::api) fn hopeless(&self, made: &SubmittedJob) -> String {
-        let (here, job) = (self.hopeless.infeasible_reason(&self.replica, made), made.job());
-        let Some(policy) = job.spec.federation_policy() else { return here };
-        let (shape, must_leave) = (&job.spec.shape, job.holds.elsewhere);
-        if here.is_empty() && !must_leave {
-            return here;
-        }
-        let types: Vec<String> = self
-            .replica
-            .with_state(|state| shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect());
-        let named = self.links().into_iter().filter(|link| policy.names(&link.name));
-        let barred = |link: PartnerLink| {
-            let bar = link.lending_obstacle(policy, shape.gpus().into(), &types).filter(|_| !link.is_silent())?;
-            Some(format!("{}: {bar}", link.name))
-        };
-        let Some(bars) = named.map(barred).collect::<Option<Vec<_>>>() else { return String::new() };
-        let here = match must_leave {
-            true if policy.clusters.is_empty() => Some(format!("this cluster is not in region {}", policy.region)),
-            true => None,
-            false => Some(here),
-        };
-        here.into_iter().chain(bars.into_iter().take(MAX_QUERIED_PARTNERS)).collect::<Vec<_>>().join("; ")
-    }
-
     /// For `ares why`: the start where the job is lent, or else in the partners with the most free GPUs for it.
     pub(super) async fn starts_elsewhere(&self, id: JobId) -> Result<v1::AskElsewhereReply, Status> {
         let state = self.state_now();

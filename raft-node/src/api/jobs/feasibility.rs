@@ -1,80 +1,179 @@
-//! Checks at submission whether a job can ever run on the existing nodes. The check costs more than the submission, so
-//! results are cached until nodes or tenant limits change.
+//! Refuses a job that could never start, before it is proposed. `apply` must not decide this, since the planner changes
+//! between releases. The check costs more than a submission, so answers are cached until the nodes or the policy change.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
+use proto::{error, reason, v1};
 use scheduling::explain::{feasibility_view, infeasibility};
-use scheduling::plan::Cache;
-use statemachine::TenantId;
-use statemachine::record::{Counts, Job};
-use statemachine::spec::Shape;
+use scheduling::{Cache, Reason};
+use statemachine::apply::{admitted_job, request_digest, updated_job};
+use statemachine::collections::table::Table;
+use statemachine::command::{Command, SubmitJob, UpdateJob};
+use statemachine::record::{Body, Node, Versioned};
+use statemachine::spec::JobSpec;
+use statemachine::{Cmd, JobId, NodeId, State};
+use tokio::sync::Mutex;
+use tonic::Status;
 
-use crate::raft::state::submitted_jobs::{FeasibilityInputs, SubmittedJob};
-use crate::replica::Replica;
+use crate::api::Api;
 
 /// The cache is cleared when it reaches this size.
 const MAX_CACHE_ENTRIES: usize = 4_096;
 
-/// What the answer depends on: the tenant, the reservation, the shape, how often its GPUs may be doubled, licenses,
-/// and the time limit.
-type CacheKey = (TenantId, String, Shape, u8, Counts, u64);
-
 #[derive(Clone, Default)]
 pub struct FeasibilityCache {
-    answers: Arc<RwLock<CachedResults>>,
-    /// Locked while a submission is checked against the nodes.
-    cache: Arc<Mutex<Cache>>,
+    answers: Arc<RwLock<Answers>>,
+    /// Locked while a job is checked against the nodes.
+    planner: Arc<Mutex<Cache>>,
 }
 
+/// The refusals of submissions, for one set of nodes and one policy.
 #[derive(Default)]
-struct CachedResults {
-    of: Arc<FeasibilityInputs>,
-    known: BTreeMap<CacheKey, String>,
+struct Answers {
+    nodes: Table<NodeId, Versioned<Node>>,
+    /// `Meta::policy`.
+    policy: u64,
+    /// By the user, and the digest of the submission's [`deciding_part`].
+    refusals: BTreeMap<(String, u128), Option<String>>,
 }
 
-/// Whether two jobs that stay in this cluster get the same answer.
-pub fn ask_alike(one: &Job, other: &Job) -> bool {
-    let is_plain = |job: &Job| job.spec.terms.is_none();
-    is_plain(one)
-        && is_plain(other)
-        && one.tenant == other.tenant
-        && one.spec.shape == other.spec.shape
-        && one.spec.limit_ms == other.spec.limit_ms
+impl Answers {
+    fn hold_for(&self, state: &State) -> bool {
+        self.nodes.is_same(&state.nodes) && self.policy == state.meta.policy
+    }
 }
 
-impl FeasibilityCache {
-    /// Why the job can never run; empty if it can, has ended, or could not be checked.
-    pub fn infeasible_reason(&self, replica: &Replica, made: &SubmittedJob) -> String {
-        let key = cache_key(made.job());
-        if let Some(reason) = self.known(&key, &made.cluster) {
-            return reason;
+impl Api {
+    /// Refuses a submission, a deployment or an update after which the job could never start.
+    pub(super) async fn check_feasible(&self, cmd: &Cmd) -> Result<(), Status> {
+        if self.infeasibility_of(cmd).await.is_none() {
+            return Ok(());
         }
-        // Skip the check if another is running: a warning is not worth the wait.
-        let Ok(mut cache) = self.cache.try_lock() else { return String::new() };
-        let seen = replica.with_state(|state| Some((state.jobs.get(&made.id)?.value.clone(), feasibility_view(state))));
-        let Some((job, state)) = seen else { return String::new() };
-        let reason = infeasibility(&state, &mut cache, &job).map_or_else(String::new, |reason| reason.to_string());
-        self.keep(FeasibilityInputs::from_state(&state), key, reason.clone());
-        reason
-    }
-
-    fn known(&self, key: &CacheKey, now: &FeasibilityInputs) -> Option<String> {
-        let answers = self.answers.read().unwrap_or_else(PoisonError::into_inner);
-        answers.known.get(key).filter(|_| answers.of.is_same(now)).cloned()
-    }
-
-    fn keep(&self, of: Arc<FeasibilityInputs>, key: CacheKey, reason: String) {
-        let mut answers = self.answers.write().unwrap_or_else(PoisonError::into_inner);
-        if !answers.of.is_same(&of) || answers.known.len() >= MAX_CACHE_ENTRIES {
-            *answers = CachedResults { of, known: BTreeMap::new() };
+        // A replica that is behind may lack a new node, or the first answer to this request.
+        Box::pin(self.read(v1::ReadMode::Linearizable as i32)).await?;
+        match self.infeasibility_of(cmd).await {
+            Some(message) => Err(error::refusal(reason::NEVER_FITS, message)),
+            None => Ok(()),
         }
-        answers.known.insert(key, reason);
+    }
+
+    /// `None` also for a command that `apply` will refuse, since that has the better reason.
+    async fn infeasibility_of(&self, cmd: &Cmd) -> Option<String> {
+        let is_repeated = |state: &State| cmd.request.is_some_and(|id| state.requests.get(&id).is_some());
+        if self.replica.with_state(|state| !state.is_at_latest_level() || is_repeated(state)) {
+            return None;
+        }
+        match &cmd.body {
+            Command::SubmitJob(submit) => self.infeasibility_of_submission(&cmd.actor, submit).await,
+            Command::DeployService(deploy) => self.infeasibility_of_submission(&cmd.actor, &deploy.template).await,
+            Command::UpdateJob(update) => Box::pin(self.infeasibility_of_update(&cmd.actor, update)).await,
+            _ => None,
+        }
+    }
+
+    async fn infeasibility_of_submission(&self, user: &str, submit: &SubmitJob) -> Option<String> {
+        let part = deciding_part(submit);
+        let (is_exempt, digest) =
+            self.replica.with_state(|state| (may_run_at_partner(state, &submit.spec), request_digest(state, &part)));
+        if is_exempt {
+            return None;
+        }
+        let key = (user.to_owned(), digest);
+        let known = || {
+            let answers = self.feasibility.answers.read().unwrap_or_else(PoisonError::into_inner);
+            let refusal = answers.refusals.get(&key)?;
+            self.replica.with_state(|state| answers.hold_for(state)).then(|| refusal.clone())
+        };
+        if let Some(refusal) = known() {
+            return refusal;
+        }
+        let mut planner = self.feasibility.planner.lock().await;
+        // An equal submission may have held the lock.
+        if let Some(refusal) = known() {
+            return refusal;
+        }
+        let state = self.state_now();
+        let (trial, id) = admitted_job(&state, user, submit).ok()?;
+        let refusal = refusal_of(&trial, &mut planner, id);
+        let mut answers = self.feasibility.answers.write().unwrap_or_else(PoisonError::into_inner);
+        if !answers.hold_for(&state) || answers.refusals.len() >= MAX_CACHE_ENTRIES {
+            *answers = Answers { nodes: state.nodes.clone(), policy: state.meta.policy, refusals: BTreeMap::new() };
+        }
+        answers.refusals.insert(key, refusal.clone());
+        refusal
+    }
+
+    /// A job that has lost its nodes while it waited can still be changed in other ways.
+    async fn infeasibility_of_update(&self, user: &str, update: &UpdateJob) -> Option<String> {
+        let mut planner = self.feasibility.planner.lock().await;
+        let state = self.state_now();
+        let job = &state.jobs.get(&update.job)?.value;
+        if state.lease_of(update.job).is_some() || may_run_at_partner(&state, &job.spec) {
+            return None;
+        }
+        let refusal = refusal_of(&updated_job(&state, user, update).ok()?, &mut planner, update.job)?;
+        if refusal_of(&state, &mut planner, update.job).is_some_and(|before| before == refusal) {
+            return None;
+        }
+        Some(refusal)
     }
 }
 
-fn cache_key(job: &Job) -> CacheKey {
-    let spec = &job.spec;
-    let licenses = spec.licenses().cloned().unwrap_or_default();
-    (job.tenant, spec.reservation().to_owned(), spec.shape.clone(), spec.doublings(), licenses, spec.limit_ms)
+fn may_run_at_partner(state: &State, spec: &JobSpec) -> bool {
+    spec.federation_policy().is_some_and(|policy| state.partners.iter().any(|(name, _)| policy.names(name)))
+}
+
+/// A submission without what differs between the jobs of a sweep, and cannot affect their admission or their nodes.
+fn deciding_part(submit: &SubmitJob) -> Command {
+    let mut spec = submit.spec.clone();
+    spec.name = Box::default();
+    spec.labels.values_mut().for_each(|value| value.truncate(value.ceil_char_boundary(1)));
+    if let Some(terms) = &mut spec.terms {
+        terms.after.clear();
+        terms.again_of = JobId(0);
+    }
+    // Rules tell interactive jobs from others.
+    let body = Body { terminal: submit.body.is_interactive(), ..Body::default() };
+    Command::SubmitJob(Box::new(SubmitJob {
+        tenant: submit.tenant.clone(),
+        queue: String::new(),
+        gpu_types: submit.gpu_types.clone(),
+        spec,
+        body,
+        hold: false,
+        priority_class: submit.priority_class.clone(),
+        request_digest: None,
+    }))
+}
+
+/// The message that refuses this job of the state, if it can never start.
+fn refusal_of(state: &State, planner: &mut Cache, id: JobId) -> Option<String> {
+    let mut job = state.jobs.get(&id)?.value.clone();
+    // Only a new attempt shows that an account or a directory has been created since a node last lacked it.
+    if let Some(selector) = &mut job.spec.shape.node_selector {
+        selector.account.clear();
+        selector.things.clear();
+    }
+    job.spec.shape.node_selector.take_if(|selector| selector.is_empty());
+    let cause = infeasibility(&feasibility_view(state), planner, &job)?;
+    if !is_lifted_by_nodes(&cause) {
+        return Some(format!("the job can never start: {cause}"));
+    }
+    if job.spec.waits_for_nodes() {
+        return None;
+    }
+    Some(format!("the job can never start: {cause}. If the cluster is about to grow, add --wait-for-nodes"))
+}
+
+/// Whether the cluster lacks something, as opposed to a limit that forbids the job.
+fn is_lifted_by_nodes(cause: &Reason) -> bool {
+    matches!(
+        cause,
+        Reason::NoSuchGpuType { .. }
+            | Reason::Never { .. }
+            | Reason::Constraint { .. }
+            | Reason::Containers { .. }
+            | Reason::LicensesBusy { .. }
+    )
 }

@@ -69,7 +69,10 @@ impl ListQuery<'_> {
         let ended = task.filter(|_| view.ended.is_some() && !self.filter.nodes.is_empty());
         let attempts = ended.into_iter().flat_map(|task| &task.attempts);
         let ran_on: Vec<String> = attempts.flat_map(|row| self.state.machines_of(row)).collect();
+        let is_wanted = |name: &str| self.filter.partitions.iter().any(|wanted| wanted == name);
+        let is_in_partition = || seen.iter().any(|seen| seen.job.spec.listed_partitions().into_iter().any(is_wanted));
         self.has_options(&job.spec)
+            && (self.filter.partitions.is_empty() || is_in_partition())
             && self.filter.has(&Facts {
                 id: view.job.0,
                 array: job.element().map_or(0, |element| element.array.0),

@@ -121,6 +121,11 @@ pub(super) fn check_resize(id: JobId, body: &Body, old: Layout, new: Layout) -> 
 pub(crate) fn variables(state: &State, job: &Job, body: &Body) -> HashMap<String, String> {
     let mut env: HashMap<String, String> = body.env.clone().into_iter().collect();
     env.extend(job.origin().map(|origin| ("ARES_HOME_JOB".to_owned(), super::view::name_at_home(origin))));
+    if body.attached.as_ref().is_some_and(|attached| attached.slurm)
+        && let Some(value) = env.get_mut("SLURM_JOB_PARTITION")
+    {
+        *value = job.spec.listed_partitions().join(",");
+    }
     let is_changed = job.changed().is_some() || state.array_of(job).is_some_and(|array| array.changed().is_some());
     if is_changed && body.attached.as_ref().is_some_and(|attached| attached.slurm) {
         let types: Vec<&str> = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id)).collect();
@@ -177,9 +182,6 @@ pub(super) fn renew(env: &mut HashMap<String, String>, spec: &JobSpec, types: &[
         if amount == 0 {
             env.remove(name);
         }
-    }
-    if let Some(value) = env.get_mut("SLURM_JOB_PARTITION") {
-        spec.labels.get("partition").map_or("main", String::as_str).clone_into(value);
     }
 }
 

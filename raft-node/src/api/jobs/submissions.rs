@@ -10,12 +10,10 @@ use statemachine::{Cmd, RequestId};
 use tonic::Status;
 use vocabulary::lease;
 
-use super::feasibility::ask_alike;
 use crate::api::{Api, errors, requests};
 use crate::auth::authenticate::Person;
 use crate::auth::rbac::explain_rejection;
 use crate::proposer::{ProposeError, ProposeResult};
-use crate::raft::state::submitted_jobs::SubmittedJob;
 
 /// Most submissions in one call.
 const MAX_SUBMISSIONS: usize = 1_000;
@@ -92,10 +90,18 @@ impl Api {
 
     pub(super) async fn submit(&self, person: Option<&Person>, submission: Cmd) -> Result<v1::SubmitJobReply, Status> {
         self.check_takeover()?;
-        self.check_files(person, &submission).await?;
-        let (answer, made) = self.replica.proposer().propose_job(submission).await;
-        let reply = self.submitted(person, answer)?;
-        Ok(v1::SubmitJobReply { hopeless: made.map(|made| self.hopeless(&made)).unwrap_or_default(), ..reply })
+        self.check_before_proposing(person, &submission).await?;
+        self.submitted(person, self.replica.propose(submission).await)
+    }
+
+    /// The checks of a submission or a deployment that `apply` does not make.
+    pub(in crate::api) async fn check_before_proposing(
+        &self,
+        person: Option<&Person>,
+        cmd: &Cmd,
+    ) -> Result<(), Status> {
+        self.check_files(person, cmd).await?;
+        self.check_feasible(cmd).await
     }
 
     fn check_takeover(&self) -> Result<(), Status> {
@@ -107,7 +113,7 @@ impl Api {
     }
 
     /// Checks what `apply` cannot see: the stored upload, and the sources of inputs. A repeated request is exempt.
-    pub(in crate::api) async fn check_files(&self, person: Option<&Person>, submission: &Cmd) -> Result<(), Status> {
+    async fn check_files(&self, person: Option<&Person>, submission: &Cmd) -> Result<(), Status> {
         let Body { upload, inputs, .. } = match &submission.body {
             Command::SubmitJob(submit) => &submit.body,
             Command::DeployService(deploy) => &deploy.template.body,
@@ -146,7 +152,9 @@ impl Api {
         let mut refusals = Vec::with_capacity(requests.len());
         for request in requests {
             let checked = match self.submission(person, request) {
-                Ok(submission) => self.check_files(person, &submission).await.map(|()| submissions.push(submission)),
+                Ok(submission) => {
+                    self.check_before_proposing(person, &submission).await.map(|()| submissions.push(submission))
+                }
                 Err(refusal) => Err(refusal),
             };
             match checked {
@@ -155,8 +163,7 @@ impl Api {
             }
         }
         let proposed = self.replica.proposer().propose_all(submissions).await;
-        let (answers, made): (Vec<ProposeResult>, Vec<_>) =
-            proposed.map_err(|error| errors::not_proposed(self, error))?.into_iter().unzip();
+        let answers = proposed.map_err(|error| errors::not_proposed(self, error))?;
         if let Some(passing) =
             answers.iter().find_map(|answer| answer.as_ref().err().filter(|error| is_transient(error)))
         {
@@ -165,25 +172,15 @@ impl Api {
             let error = if answers.iter().any(may_have_changed) { ProposeError::Unknown } else { passing.clone() };
             return Err(errors::not_proposed(self, error));
         }
-        let mut answers = answers.into_iter().zip(self.hopeless_each(&made));
+        let mut answers = answers.into_iter();
         let answer = |(refusal, warning): (Option<Status>, String)| match refusal {
             Some(refusal) => Err(refusal),
             None => {
-                let (answer, hopeless) = answers.next().unwrap_or((Err(ProposeError::Unknown), String::new()));
-                self.submitted(person, answer).map(|reply| v1::SubmitJobReply { hopeless, warning, ..reply })
+                let answer = answers.next().unwrap_or(Err(ProposeError::Unknown));
+                self.submitted(person, answer).map(|reply| v1::SubmitJobReply { warning, ..reply })
             }
         };
         Ok(refusals.into_iter().zip(warnings).map(answer).map(to_submit_answer).collect())
-    }
-
-    /// Checks each job's feasibility. A batch's jobs mostly differ only in their commands, so each run of similar jobs
-    /// is checked once.
-    fn hopeless_each(&self, jobs: &[Option<SubmittedJob>]) -> Vec<String> {
-        let alike = |one: &Option<SubmittedJob>, next: &Option<SubmittedJob>| {
-            one.as_ref().zip(next.as_ref()).is_some_and(|(one, next)| ask_alike(one.job(), next.job()))
-        };
-        let why = |row: &[Option<SubmittedJob>]| row[0].as_ref().map(|made| self.hopeless(made)).unwrap_or_default();
-        jobs.chunk_by(alike).flat_map(|row| std::iter::repeat_n(why(row), row.len())).collect()
     }
 
     fn submitted(&self, person: Option<&Person>, answer: ProposeResult) -> Result<v1::SubmitJobReply, Status> {

@@ -77,6 +77,8 @@ fn read_options(names: &[String], mut job: v1::JobSpec) -> Result<Vec<NewOption>
             Field::Nodes => NewOption::Nodes(spec.shape.nodes),
             Field::Nodelist => NewOption::Nodelist(selector.only.clone()),
             Field::Exclude => NewOption::Exclude(selector.without.clone()),
+            Field::Partition => NewOption::Partitions(spec.partitions().to_vec()),
+            Field::WaitForNodes => NewOption::WaitForNodes(spec.waits_for_nodes()),
             Field::Topology => NewOption::Topology(spec.shape.topology),
             Field::MixTypes => NewOption::MixTypes(spec.shape.mix_types),
             Field::MinGpuMem => NewOption::MinGpuMemMib(spec.shape.min_gpu_mem_mib()),

@@ -160,7 +160,7 @@ impl Api {
     ) -> Result<(), Status> {
         let (id, actor) = (requests::request_id(request_id)?, requests::user(person, stated_user)?);
         let cmd = self.restricted(person, Cmd { request: Some(id), actor, body })?;
-        self.check_files(person, &cmd).await?;
+        self.check_before_proposing(person, &cmd).await?;
         self.committed(self.replica.propose(cmd).await).map(drop).map_err(|refusal| explain_rejection(refusal, person))
     }
 

@@ -10,7 +10,6 @@ use statemachine::State;
 
 use super::history_repair::RepairerSlot;
 use super::machine::{Shared, payload_len, position};
-use super::submitted_jobs::SubmittedJob;
 use crate::raft::snapshot::build::{Builder, meta};
 use crate::raft::transport::wire;
 use crate::raft::types::{LogId, Snapshot, SnapshotFiles, SnapshotMeta, StoredMembership, TypeConfig};
@@ -43,14 +42,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut bytes = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let mut reply = self.shared.apply(&entry).inspect_err(|err| self.shared.fail(err.to_string()))?;
+            let reply = self.shared.apply(&entry).inspect_err(|err| self.shared.fail(err.to_string()))?;
             bytes += payload_len(&entry) as u64;
             // The proposer checks commands against the published level, and the caller that raised it may propose next.
             if self.shared.has_unpublished_level() {
                 self.shared.publish(std::mem::take(&mut bytes));
             }
             if let Some(responder) = responder {
-                reply.made = self.shared.with_state(|state| SubmittedJob::from_outcomes(state, &reply.outcomes));
                 responder.send(reply);
             }
         }

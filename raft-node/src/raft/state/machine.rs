@@ -475,7 +475,7 @@ impl Shared {
         if entry.log_id.index.is_multiple_of(ENTRIES_PER_DIGEST) {
             live.to_digest = Some(live.state.clone());
         }
-        Ok(ApplyReply { outcomes, revision: live.state.meta.rev.0, made: Vec::new() })
+        Ok(ApplyReply { outcomes, revision: live.state.meta.rev.0 })
     }
 
     pub(super) fn has_unpublished_level(&self) -> bool {

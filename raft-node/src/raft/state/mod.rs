@@ -6,5 +6,4 @@ pub mod history_repair;
 pub mod image_writer;
 pub mod machine;
 mod replay;
-pub mod submitted_jobs;
 pub mod verification_mark;

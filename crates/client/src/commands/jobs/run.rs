@@ -21,7 +21,7 @@ use crate::job::directory;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
 use crate::job::{JobArgs, checks, pins};
 use crate::lint;
-use crate::messages::accepted::{infeasible_warning, print_warning};
+use crate::messages::accepted::print_warning;
 use crate::messages::attempts::could_not_start;
 use crate::messages::outcome::{failed_rank, report_job_end};
 use crate::output::humanize::limited;
@@ -137,7 +137,6 @@ pub async fn submit_and_stream(
         }
     }
     print_warning("WARNING", &reply.warning);
-    infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
     crate::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
     if !quiet {
         lint::program::local_program_hint(&spec).iter().for_each(|hint| eprintln!("{hint}"));

@@ -227,6 +227,7 @@ fn print_state(job: &v1::Job, name: &str) {
 /// Prints the job's request.
 fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     let is_persist_off = api_model::request::site_defaults::is_persist_off(&spec);
+    let partitions = spec.listed_partitions();
     let v1::JobSpec {
         name: _,
         priority,
@@ -250,6 +251,8 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
         array: _,
         nice,
         no_requeue,
+        partitions: _,
+        wait_for_nodes: _,
         stall_timeout_ms,
         stall_startup_ms,
         devices,
@@ -282,6 +285,9 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     let class = if priority_class.is_empty() { String::new() } else { format!(" ({priority_class})") };
     let nice = if nice == 0 { String::new() } else { format!(", nice {nice}") };
     line("Priority", &format!("{priority}{class}{nice}"));
+    if partitions != [proto::partition::MAIN] {
+        line("Partition", &partitions.join(", "));
+    }
     print_nodes(&shape);
     line("Clusters", &crate::job::flags::to_words(abroad.map(Flags::from_federation).unwrap_or_default()).join(" "));
     line("Devices", &numbered(&devices).join(", "));

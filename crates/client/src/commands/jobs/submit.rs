@@ -18,7 +18,7 @@ use crate::job::checks;
 use crate::job::notices::Accepted;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
 use crate::job::{JobArgs, pins, request_id, sweep};
-use crate::messages::accepted::{infeasible_warning, is_blocked, print_warning, status};
+use crate::messages::accepted::{is_blocked, print_warning, status};
 use crate::messages::outcome;
 use crate::messages::why::lines;
 use crate::output::{self, Format};
@@ -165,13 +165,11 @@ impl Submission<'_> {
                     let waits = self.spec.hold || self.spec.begin_unix_ms > 0 || !self.spec.after.is_empty();
                     accepted.print_summary(has_reader, waits || why.as_ref().is_some_and(is_blocked));
                 }
-                if has_reader && reply.hopeless.is_empty() {
+                if has_reader {
                     eprintln!("{}", status(job_id, why.as_ref()));
                 }
             }
         }
-        let warning = infeasible_warning(reply, &self.spec, &format!("ares cancel {job_id}"));
-        warning.iter().for_each(|warning| eprintln!("{warning}"));
         print_warning("WARNING", &reply.warning);
         accepted.print_warnings();
         Ok(ExitCode::SUCCESS)

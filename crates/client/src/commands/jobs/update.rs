@@ -121,7 +121,6 @@ impl Limit {
 struct NewValues<'a> {
     limit: Option<Limit>,
     changes: &'a Changes,
-    needs: &'a Needs,
     options: &'a NewOptions,
     /// What is the same for all jobs, in wire form.
     request: v1::UpdateJobRequest,
@@ -137,7 +136,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         let found = args.jobs.find(&client, false).await?;
         found.refuse_home_array(&global)?;
         let request = common_request(&client, &args, limit).await?;
-        let to = NewValues { limit, changes: &args.to, needs: &args.needs, options: &args.options, request };
+        let to = NewValues { limit, changes: &args.to, options: &args.options, request };
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
             eprintln!("{}", args.jobs.none_found());
@@ -233,17 +232,13 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
         return Err(Failure::usage(format!("{job} is a task, but the limit applies to the whole array")).advise(advice));
     }
     let job_id = job.resolve(client).await?;
-    let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..to.request.clone() };
-    to.needs.bound(client, &mut request).await?;
+    let request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..to.request.clone() };
     let reply = client.update_job(request).await.map_err(|error| {
         // With options, a node or a device may be what was not found.
         let is_ambiguous = !to.options.0.is_empty() && error.reason() == proto::reason::NOT_FOUND.name;
         if is_ambiguous { explain_refusal(error) } else { refusal(job, job_id, error) }
     })?;
     print_warning("WARNING", &reply.warning);
-    if !reply.hopeless.is_empty() {
-        eprintln!("WARNING: job {job} cannot run now: {}. It waits until that changes.", reply.hopeless);
-    }
     Ok(job_id)
 }
 
@@ -256,7 +251,7 @@ async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
     }
     // Another tenant may bring a default time limit or priority class.
     let has_moved = to.options.value(Field::Tenant).is_some();
-    if to.limit.is_some() || !to.needs.partition.is_empty() || has_moved {
+    if to.limit.is_some() || to.options.value(Field::Partition).is_some() || has_moved {
         let ran = run_time::attempt_times(client, &now).await.filter(|_| now.token != 0);
         eprintln!("{}", time_limit_message(job, &now, ran.map(|ran| ran.run_ms)));
     }
@@ -275,11 +270,11 @@ async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
 
 /// Describes the requirements and options that have changed.
 fn asks(name: JobRef, spec: &v1::JobSpec, to: &NewValues<'_>) -> Vec<String> {
-    let (new, partitions) = (to.request.needs.clone().unwrap_or_default(), &to.needs.partition);
+    let new = to.request.needs.clone().unwrap_or_default();
     let shape = spec.shape.clone().unwrap_or_default();
     let resources = v1::NewNeeds { constraint: None, parents: None, labels: Default::default(), ..new.clone() };
     let is_reshaped = resources != v1::NewNeeds::default() || to.options.value(Field::Nodes).is_some();
-    let others = to.options.0.iter().filter(|(option, _)| option.field != Field::Nodes);
+    let others = to.options.0.iter().filter(|(option, _)| ![Field::Nodes, Field::Partition].contains(&option.field));
     let others = others.map(|(option, value)| (option.flag, value));
     let renamed = to.changes.set_name.iter().map(|name| ("--set-name", name));
     let labelled = to.changes.set_label.iter().map(|label| ("--set-label", label));
@@ -288,7 +283,9 @@ fn asks(name: JobRef, spec: &v1::JobSpec, to: &NewValues<'_>) -> Vec<String> {
     let after: Vec<String> = spec.after.iter().map(crate::output::humanize::parent).collect();
     let lines = [
         is_reshaped.then(|| format!("now requests {}; per rank: {}", describe_shape(&shape), each_rank(&shape))),
-        (!partitions.is_empty()).then(|| format!("is in partition {} now", partitions.join(","))),
+        to.options
+            .value(Field::Partition)
+            .map(|_| format!("is in partition {} now", spec.listed_partitions().join(","))),
         new.constraint.as_ref().map(|_| match shape.constraint.as_str() {
             "" => "has no constraint now".to_owned(),
             constraint => format!("has the constraint {constraint} now"),

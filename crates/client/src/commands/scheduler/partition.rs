@@ -31,11 +31,11 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Create a partition for `sbatch --partition`, or change the given settings of one, keeping the others
+    /// Create a partition, or change the given settings of one, keeping the others
     Set(SetArgs),
     /// List partitions and their nodes
     List,
-    /// Remove a partition; existing jobs keep the nodes and limits they were submitted with
+    /// Remove a partition; its jobs keep their nodes and time limits
     Remove {
         /// Partition name
         partition: String,

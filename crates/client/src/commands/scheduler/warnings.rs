@@ -17,7 +17,7 @@ use crate::commands::access::offboard::NO_ROLE;
 use crate::connect::calls::read_mode;
 use crate::connect::unknown_users;
 use crate::exit::Failure;
-use crate::partitions::meets_constraint;
+use crate::partitions::{default_of, meets_constraint};
 
 /// A failure is only a warning too, because the file may already be applied.
 pub(crate) async fn about_file(client: &Client, reply: &v1::ApplySiteReply) -> Vec<String> {
@@ -78,6 +78,7 @@ fn about_site(site: &v1::Site, facts: &ClusterFacts) -> Vec<String> {
         warnings.extend(about_constraint(&path(PARTITIONS, &partition.name), &partition.constraint, nodes));
     }
     warnings.extend(site.partitions.iter().filter_map(|partition| about_owned_nodes(partition, site, nodes)));
+    warnings.extend(about_unmarked_default(&site.partitions));
     warnings.extend(site.priorities.iter().filter_map(|class| about_class(class, &site.priorities)));
     if facts.is_closed_by_default {
         warnings.extend(site.priorities.iter().filter_map(about_closed_class));
@@ -113,7 +114,7 @@ fn about_owned_nodes(owned: &v1::Partition, site: &v1::Site, nodes: &[v1::Node])
     if owned.owners.is_empty() {
         return None;
     }
-    let default = site.partitions.iter().find(|partition| partition.is_default)?;
+    let default = default_of(&site.partitions)?;
     let admits_only_owners =
         !default.tenants.is_empty() && default.tenants.iter().all(|tenant| owned.owners.contains(tenant));
     if admits_only_owners {
@@ -128,6 +129,19 @@ fn about_owned_nodes(owned: &v1::Partition, site: &v1::Site, nodes: &[v1::Node])
         default.name,
         owned.owners.join(", "),
         node.name
+    ))
+}
+
+/// A partition for special jobs would otherwise bind all others, only because its name comes first.
+fn about_unmarked_default(partitions: &[v1::Partition]) -> Option<String> {
+    let default = default_of(partitions)?;
+    let restricts = !default.constraint.is_empty() || default.default_limit_ms > 0 || default.max_limit_ms > 0;
+    if default.is_default || !restricts {
+        return None;
+    }
+    let name = path(PARTITIONS, &default.name);
+    Some(format!(
+        "No partition is marked as the default, so jobs that name none get the nodes and limits of {name}: mark one."
     ))
 }
 

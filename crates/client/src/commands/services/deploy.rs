@@ -6,7 +6,7 @@ use proto::v1;
 use super::wait;
 use crate::connect::follow::Follower;
 use crate::connect::user;
-use crate::exit::{FAILURE, Failure};
+use crate::exit::Failure;
 use crate::global::Global;
 use crate::job::notices::Accepted;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
@@ -45,13 +45,6 @@ pub(super) async fn run(follower: &Follower, args: DeployArgs, global: &Global) 
     }
     print_warning("WARNING", &reply.warning);
     accepted.print_warnings();
-    if !reply.infeasible.is_empty() {
-        let message = format!("no instance can start: {}", reply.infeasible);
-        if wait {
-            return Err(Failure::new(FAILURE, message));
-        }
-        eprintln!("Warning: {message}.");
-    }
     if wait {
         service = wait::until_ready(follower, &name, service.generation).await?;
     }

@@ -359,7 +359,6 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             }
             "numtasks" => wanted.tasks = Some(value.parse().map_err(|_| invalid_number(word))?),
             "minmemorynode" => needs.mem = Some(value.to_owned()),
-            "partition" => needs.partition = value.split(',').map(str::to_owned).collect(),
             "features" => needs.constraint = Some(constraint::expand(value, false)?),
             "dependency" if ["", "0"].contains(&value) => needs.after = vec!["none".to_owned()],
             "dependency" => needs.after = dependency::normalize(value)?.split(',').map(str::to_owned).collect(),
@@ -411,13 +410,8 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
                 let now = lookup::job(&client, job_id).await?.and_then(|job| job.spec).unwrap_or_default();
                 request.needs.get_or_insert_default().labels.extend(labels::replace_comment(&now.labels, comment));
             }
-            needs.bound(&client, &mut request).await?;
-            let v1::UpdateJobReply { hopeless, warning, .. } =
-                client.update_job(request).await.map_err(request::refused)?;
-            client::messages::accepted::print_warning("scontrol", &warning);
-            if !hopeless.is_empty() {
-                eprintln!("scontrol: job {job_id} cannot run on the current nodes and will wait: {hopeless}");
-            }
+            let reply = client.update_job(request).await.map_err(request::refused)?;
+            client::messages::accepted::print_warning("scontrol", &reply.warning);
             if let Some(before) = started {
                 refusals.extend(limit_started_tasks(&client, job_id, &wanted, &before).await?);
             }
@@ -444,6 +438,7 @@ fn set_shared_option(request: &mut JobRequest, name: &str, value: &str) -> Resul
         }
         Field::Nodelist => request.nodelist.extend(node_names(name, &[value.to_owned()])?),
         Field::Exclude => request.exclude.extend(node_names(name, &[value.to_owned()])?),
+        Field::Partition => request.partition.extend(client::values::listed(value)),
         Field::Tenant => value.clone_into(&mut request.tenant),
         Field::Reservation => value.clone_into(&mut request.reservation),
         Field::Begin => request.begin = new_time(value)?,

@@ -54,7 +54,7 @@ pub(super) struct Update {
     cores_per_rank: Option<u32>,
     /// 0 selects the default.
     mem_mib_per_rank: Option<u64>,
-    /// Replaces the whole value, including what a partition added; empty allows any node.
+    /// Empty allows any node of the job's partitions.
     constraint: Option<String>,
     /// Labels to set; an empty value removes one.
     labels: HashMap<String, String>,
@@ -130,7 +130,7 @@ impl Update {
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Updated {
     id: u64,
-    /// Why no node in the cluster can run the updated job.
+    /// Always null: an update after which the job could never start is refused.
     hopeless: Option<String>,
     /// What the cluster did not grant as requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -146,7 +146,7 @@ pub(super) async fn update(
     cx.rpc.require_level_of(&changes).await?;
     let request = v1::UpdateJobRequest { request_id: cx.request_id()?, job_id: id, user: cx.user.clone(), ..changes };
     let reply = cx.rpc.change(call!(jobs, update_job, request)).await.map_err(|problem| as_sent(problem, &raw.json))?;
-    Ok(Json(Updated { id, hopeless: non_empty(&reply.hopeless), warning: non_empty(&reply.warning) }))
+    Ok(Json(Updated { id, hopeless: None, warning: non_empty(&reply.warning) }))
 }
 
 #[cfg(test)]

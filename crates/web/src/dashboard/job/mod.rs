@@ -335,7 +335,9 @@ fn reasons(why: &v1::Why) -> Markup {
 
 fn described(job: &v1::Job) -> Markup {
     let spec = job.spec.clone().unwrap_or_default();
-    let (shape, body) = (spec.shape.unwrap_or_default(), spec.body.unwrap_or_default());
+    let partitions = spec.listed_partitions().join(", ");
+    let shape = spec.shape.unwrap_or_default();
+    let body = spec.body.unwrap_or_default();
     let code = |text: &str| html! { @if !text.is_empty() { code { (text) } } };
     let mut labels: Vec<String> = spec.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
     labels.sort_unstable();
@@ -343,6 +345,7 @@ fn described(job: &v1::Job) -> Markup {
     facts([
         ("User", format::user(&job.user)),
         ("Tenant", html! { (spec.tenant) }),
+        ("Partition", html! { (partitions) }),
         ("Command", code(&format::command(body.argv.iter().map(String::as_str)))),
         ("Directory", code(&body.cwd)),
         ("Image", code(&spec.image)),

@@ -6,7 +6,8 @@ mod limits;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::filter::{MAIN_PARTITION, PARTITION_LABEL, PENDING};
+use proto::filter::PENDING;
+use proto::partition::MAIN;
 use proto::{error, v1};
 use statemachine::record::{GpuShare, Job, Lease, PartState, Phase, Task};
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, UserId};
@@ -41,16 +42,11 @@ impl Grouping {
     }
 
     /// The group of a job, as far as its request determines it.
-    fn group_of<'a>(self, state: &State, job: &'a Job) -> Group<'a> {
+    fn group_of(self, job: &Job) -> Group<'_> {
         match self {
             Self::User => Group::User(job.user),
             Self::Tenant => Group::Tenant(job.tenant),
-            Self::Partition => {
-                // Any other value of the label is private to the job's user.
-                let are_known = |names: &&String| names.split(',').all(|name| state.meta.partitions.contains_key(name));
-                let named = job.spec.labels.get(PARTITION_LABEL).filter(are_known);
-                Group::Partitions(named.map_or(MAIN_PARTITION, String::as_str))
-            }
+            Self::Partition => Group::of_partitions(job.spec.partitions()),
             Self::GpuType if job.spec.shape.gpus_per_rank == 0 => Group::NoGpus,
             Self::GpuType => Group::GpuTypes(&job.spec.shape.gpu_types),
         }
@@ -61,19 +57,25 @@ impl Grouping {
 enum Group<'a> {
     User(UserId),
     Tenant(TenantId),
-    /// Names, separated by commas.
-    Partitions(&'a str),
+    /// Empty = `main`.
+    Partitions(&'a [String]),
     /// Empty = any.
     GpuTypes(&'a [GpuTypeId]),
     NoGpus,
 }
 
-impl Group<'_> {
+impl<'a> Group<'a> {
+    /// Jobs in `main` are one group, whether or not they store its name.
+    fn of_partitions(names: &'a [String]) -> Self {
+        if names == [MAIN] { Self::Partitions(&[]) } else { Self::Partitions(names) }
+    }
+
     fn name(self, state: &State) -> String {
         match self {
             Self::User(user) => state.user_name(user).to_owned(),
             Self::Tenant(id) => state.tenants.get(&id).map(|tenant| tenant.name.clone()).unwrap_or_default(),
-            Self::Partitions(names) => names.to_owned(),
+            Self::Partitions([]) => MAIN.to_owned(),
+            Self::Partitions(names) => names.join(","),
             Self::GpuTypes([]) => "any".to_owned(),
             Self::GpuTypes(types) => types.iter().map(|id| state.gpu_type_name(*id)).collect::<Vec<_>>().join(","),
             Self::NoGpus => "none".to_owned(),
@@ -148,8 +150,10 @@ impl<'a> Summary<'a> {
         let capacity = Capacity::new(state, silent_nodes);
         let groups: Vec<Group<'a>> = match by {
             Grouping::User | Grouping::Tenant => Vec::new(),
-            Grouping::Partition if state.meta.partitions.is_empty() => vec![Group::Partitions(MAIN_PARTITION)],
-            Grouping::Partition => state.meta.partitions.keys().map(|name| Group::Partitions(name)).collect(),
+            Grouping::Partition if state.meta.partitions.is_empty() => vec![Group::Partitions(&[])],
+            Grouping::Partition => {
+                state.meta.partitions.keys().map(|name| Group::of_partitions(std::slice::from_ref(name))).collect()
+            }
             Grouping::GpuType => capacity.gpu_types().map(|id| Group::GpuTypes(std::slice::from_ref(id))).collect(),
         };
         let groups = groups.into_iter().map(|group| (group, Totals::default())).collect();
@@ -174,7 +178,7 @@ impl<'a> Summary<'a> {
             let waiting = Waiting::of(state, &self.capacity, job, task);
             if waiting.tasks > 0 {
                 self.total.add_waiting(job, waiting);
-                self.groups.entry(self.by.group_of(state, job)).or_default().add_waiting(job, waiting);
+                self.groups.entry(self.by.group_of(job)).or_default().add_waiting(job, waiting);
             }
         }
     }
@@ -182,7 +186,7 @@ impl<'a> Summary<'a> {
     /// The thousandths of this cluster's GPUs that a running job holds. Has at least one group.
     fn held_by_group(&self, job: &'a Job, lease: Option<&Lease>) -> BTreeMap<Group<'a>, u64> {
         let state = self.state;
-        let requested = self.by.group_of(state, job);
+        let requested = self.by.group_of(job);
         let mut held = BTreeMap::new();
         for part in lease.iter().flat_map(|lease| &lease.parts).filter(|part| part.state != PartState::Released) {
             for slot in &part.gpu_order {
@@ -207,7 +211,7 @@ impl<'a> Summary<'a> {
             let (limits, gpus) = match group {
                 Group::User(user) => (limits::of(state, &tenants, Some(user)), None),
                 Group::Tenant(_) => (limits::of(state, &tenants, None), None),
-                Group::Partitions(names) => (Vec::new(), Some(capacity.of_partitions(state, names))),
+                Group::Partitions(_) => (Vec::new(), Some(capacity.of_partitions(state, &group.name(state)))),
                 Group::GpuTypes(types) => (Vec::new(), Some(capacity.of_types(types))),
                 Group::NoGpus => (Vec::new(), None),
             };

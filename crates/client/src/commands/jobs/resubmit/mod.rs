@@ -18,7 +18,7 @@ use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
 use crate::job::request_id::RequestId;
 use crate::job::submission::explain_refusal;
-use crate::messages::accepted::{infeasible_warning, print_warning};
+use crate::messages::accepted::print_warning;
 use crate::messages::failed_tasks::{FailureKind, later};
 use crate::output::humanize::counted;
 use crate::output::{self, Format};
@@ -399,10 +399,6 @@ async fn submit(
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
         goes_on(&reply, !ranges.is_empty(), resume).iter().for_each(|message| eprintln!("{message}"));
         print_warning("WARNING", &reply.warning);
-        if let Some(spec) = &job {
-            let warning = infeasible_warning(&reply, spec, &format!("ares cancel {}", reply.job_id));
-            warning.iter().for_each(|warning| eprintln!("{warning}"));
-        }
         if !after.is_empty() {
             eprintln!("It keeps its dependencies: --after {}.", order::format_dependencies(after));
         }

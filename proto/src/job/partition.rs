@@ -1,0 +1,16 @@
+//! A job's partitions, as clients show them.
+
+use crate::v1::JobSpec;
+
+/// The partition of all nodes, which a site has if none of its own can be the default.
+pub const MAIN: &str = "main";
+
+impl JobSpec {
+    /// A job from before feature level 7 may have them only in a label.
+    pub fn listed_partitions(&self) -> Vec<String> {
+        if !self.partitions.is_empty() {
+            return self.partitions.clone();
+        }
+        self.labels.get("partition").map_or(MAIN, String::as_str).split(',').map(str::to_owned).collect()
+    }
+}
