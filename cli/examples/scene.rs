@@ -125,6 +125,7 @@ fn job(nth: u32, gpu_type: &str, gpus: u32) -> v1::SubmitJobRequest {
         shape: Some(v1::Shape { nodes, ranks_per_node: 1, gpus_per_rank, gpu_types, ..Default::default() }),
         limit_ms: u64::from(nth % 5 + 1) * 3_600_000,
         body: Some(v1::Body { argv: vec!["python3".into(), "train.py".into()], ..Default::default() }),
+        wait_for_nodes: true,
         ..Default::default()
     };
     let user = USERS[nth as usize % USERS.len()].to_owned();

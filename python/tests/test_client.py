@@ -16,7 +16,6 @@ from clusters import SOON, Site
 
 from ares import (
     AresError,
-    CannotRunWarning,
     Changes,
     Cluster,
     Executor,
@@ -88,11 +87,10 @@ def test_options_are_the_fields_of_a_submission(cluster: Cluster) -> None:
 
 def test_a_sweep_is_updated_found_and_run_again(cluster: Cluster) -> None:
     command, labels = ["sh", "-c", "test $ARES_TASK_INDEX != 1"], {"run": "a, b & c"}
-    with pytest.warns(CannotRunWarning, match="can't run now") as warned:
-        job = cluster.submit(
-            command, items=[{"lr": 1.0}, {"lr": 0.01}], labels=labels, gpus=1, gpu_types=["h1000"], retries=0
-        )
-    assert warned[0].filename == __file__
+    items = [{"lr": 1.0}, {"lr": 0.01}]
+    job = cluster.submit(
+        command, items=items, labels=labels, gpus=1, gpu_types=["h1000"], retries=0, wait_for_nodes=True
+    )
     assert (job.item(), job.task(1).item()) == (None, {"lr": 0.01})
     job.update(gpu_types=[], time_limit="2h", mem="1GiB", array_limit=1)
     ended = job.wait(SOON)

@@ -23,7 +23,6 @@ from clusters import SOON, Site, until
 
 from ares import (
     AresError,
-    CannotRunWarning,
     Cluster,
     Executor,
     JobFailed,
@@ -227,12 +226,11 @@ def test_a_number_of_workers_is_refused_with_what_there_is() -> None:
         like_a_pool("a:7401")
 
 
-def test_a_job_that_no_machine_can_run_is_told(cluster: Cluster) -> None:
-    with Executor(cluster, gpus=1, gpu_types=["h1000"]) as pool:
-        with pytest.warns(CannotRunWarning, match="h1000") as warned:
-            future = pool.submit(int)
-        assert future.cancel()
-    assert [it.filename for it in warned] == [__file__]
+def test_a_job_that_no_node_can_run_is_refused(cluster: Cluster) -> None:
+    with Executor(cluster, gpus=1, gpu_types=["h1000"]) as pool, pytest.raises(AresError, match="h1000"):
+        pool.submit(int)
+    with Executor(cluster, gpus=1, gpu_types=["h1000"], partition="main", wait_for_nodes=True) as pool:
+        assert pool.submit(int).cancel()
 
 
 # Task 1 fails once, and task 3 waits for a file `go`. The class and the set are pickled otherwise in each run.

@@ -49,7 +49,7 @@ def test_a_service_wakes_rolls_out_and_is_removed(cluster: Cluster, tmp_path: Pa
 
 def test_a_service_that_cannot_run_warns_and_explains(cluster: Cluster) -> None:
     with pytest.warns(CannotRunWarning) as caught:
-        service = cluster.deploy("huge", SERVER, ready="/", gpus=64, instances=1)
+        service = cluster.deploy("huge", SERVER, ready="/", gpus=64, instances=1, wait_for_nodes=True)
     assert caught[0].filename == __file__
     until("an instance is queued", service.instances)
     assert service.why()["code"] == service.instances()[0].why()["code"]

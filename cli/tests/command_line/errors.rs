@@ -103,7 +103,7 @@ fn ended_and_foreign_jobs(cluster: &Cluster) {
     let job = cluster.submit(&[], "true");
     cluster.ares(&["wait", &job]).ok();
     cluster.ares(&["cancel", &job]).refused(5, &["has ended: SUCCEEDED", "ALREADY_ENDED", "ares show"]);
-    let waiting = cluster.submit(&["--gpus", "64"], "true");
+    let waiting = cluster.submit(&["--gpus", "64", "--wait-for-nodes"], "true");
     let mut other = cluster.command(&["cancel", &waiting]);
     other.env("USER", "somebody");
     run(other).refused(4, &[crate::harness::USER, "somebody", "NOT_OWNER"]);

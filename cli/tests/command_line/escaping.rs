@@ -17,10 +17,12 @@ submit --hold --name TEXT -- true
 submit --hold --label note=TEXT --env NOTE=TEXT --chdir /TEXT --stdout /TEXT -- TEXT TEXT
 submit --hold --label TEXT=note -- true
 submit --hold --mail-type END --mail-user TEXT -- true
-submit --gpus 1 --gpu-type TEXT -- true
+submit --gpus 1 --gpu-type TEXT --wait-for-nodes -- true
+submit --constraint note=TEXT --wait-for-nodes -- true
+submit --device TEXT:1 --wait-for-nodes -- true
+submit --image TEXT --wait-for-nodes -- true
 submit --constraint note=TEXT -- true
-submit --device TEXT:1 -- true
-submit --image TEXT -- true
+submit --partition TEXT -- true
 submit --retries 0 -- TEXT
 sbatch --hold --job-name TEXT --comment TEXT --wrap true
 sbatch --hold --partition TEXT --wrap true

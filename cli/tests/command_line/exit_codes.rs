@@ -87,7 +87,7 @@ fn waiting(cluster: &Cluster) {
     cluster.until_state(&long, "RUNNING");
     cluster.ares(&["cancel", &long]).ok();
     cluster.ares(&["wait", &long]).code(130).says(&["CANCELLED"]);
-    let never = cluster.submit(&["--gpus", "64"], "true");
+    let never = cluster.submit(&["--gpus", "64", "--wait-for-nodes"], "true");
     cluster.ares(&["cancel", &never]).ok();
     cluster.ares(&["wait", &never]).code(130).says(&["CANCELLED"]);
 
@@ -132,7 +132,7 @@ fn locked_commands(cluster: &Cluster) {
 
 fn closed_pipe(cluster: &Cluster) {
     for _ in 0..40 {
-        cluster.submit(&["--gpus", "64"], "true");
+        cluster.submit(&["--gpus", "64", "--wait-for-nodes"], "true");
     }
     for args in [&["queue"] as &[&str], &["-o", "jsonl", "queue"], &["get", "/", "--prefix"], &["-o", "json", "queue"]]
     {

@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Running, run};
+use crate::harness::{Cluster, run};
 use crate::jobs::interactive::Terminal;
 
 #[test]
@@ -16,7 +16,7 @@ fn commands_print_the_expected_text_and_json_output() {
     let cluster = Cluster::with_nodes();
     let pair = placed_with_reasons(&cluster);
     queue_reasons(&cluster);
-    hopeless_jobs(&cluster);
+    impossible_jobs(&cluster);
     why_and_when(&cluster);
     names(&cluster);
     chosen_jobs(&cluster);
@@ -112,7 +112,7 @@ fn placed_with_reasons(cluster: &Cluster) -> String {
 }
 
 fn queue_reasons(cluster: &Cluster) {
-    let never = cluster.submit(&["--gpus", "64"], "true");
+    let never = cluster.submit(&["--gpus", "64", "--wait-for-nodes"], "true");
     let later = cluster.submit(&["--gpus", "8"], "true");
     let queue = cluster.ares(&["queue"]).ok().shows(&[
         "JOB  NAME",
@@ -134,33 +134,29 @@ fn queue_reasons(cluster: &Cluster) {
     cluster.ares(&["queue", "--all"]).ok().shows(&["CANCELLED"]);
 }
 
-/// Jobs that the machines can't run are accepted, and their user is warned at once.
-fn hopeless_jobs(cluster: &Cluster) {
-    let warned = |options: &[&str], why: &str| {
-        let ran = cluster.ares(&[&["submit"], options, &["--", "true"]].concat()).ok();
-        let job = ran.out.trim_end().to_owned();
-        ran.says(&[&format!("WARNING: job {job} cannot run now: "), why, &format!("see ares why {job}.")]).says(&[
-            &format!("ares cancel {job} ends the wait; submit with --deadline now+10m to give up automatically"),
-        ]);
-        cluster.ares(&["cancel", &job]).ok();
+/// Jobs that the nodes can never run are refused, with the cause.
+fn impossible_jobs(cluster: &Cluster) {
+    let refused = |options: &[&str], why: &str| {
+        cluster.ares(&[&["submit"], options, &["--", "true"]].concat()).refused(2, &[why, "--wait-for-nodes"]);
     };
-    warned(&["--gpus", "1", "--gpu-type", "h200"], "needs h200 GPUs; the cluster has ");
-    warned(&["--gpus", "9"], "needs 9 GPUs split evenly across nodes");
-    warned(&["--mem", "9000G"], "no node is large enough");
-    warned(&["--hold", "--gpus", "1", "--constraint", "rack=r9"], "rack=r9");
+    refused(&["--gpus", "1", "--gpu-type", "h200"], "needs h200 GPUs; the cluster has ");
+    refused(&["--gpus", "9"], "needs 9 GPUs split evenly across nodes");
+    refused(&["--nodes", "9", "--gpus-per-node", "1"], "9 nodes");
+    refused(&["--array", "0-3", "--mem", "9000G"], "no node is large enough");
+    refused(&["--hold", "--gpus", "1", "--constraint", "rack=r9"], "rack=r9");
+    cluster.ares(&["run", "--gpus", "9", "--", "true"]).code(2).says(&["--wait-for-nodes"]);
+
+    let held = cluster.ares(&["submit", "--hold", "--gpus", "1", "--", "true"]).ok().out.trim_end().to_owned();
+    cluster.ares(&["update", &held, "--gpus", "9"]).refused(2, &["--wait-for-nodes"]);
+    cluster.ares(&["update", &held, "--gpus", "9", "--wait-for-nodes"]).ok();
+    cluster.ares(&["update", &held, "--wait-for-nodes=false"]).code(2);
+    cluster.ares(&["update", &held, "--gpus", "1", "--wait-for-nodes=false"]).ok();
+    cluster.ares(&["cancel", &held]).ok();
+    cluster.ares(&["resubmit", &held, "--gpus", "9"]).code(2).says(&["--wait-for-nodes"]);
+
     let busy = cluster.ares(&["submit", "--gpus", "8", "--", "true"]).ok();
     assert!(busy.err.is_empty(), "it waits for others: {busy:?}");
     cluster.ares(&["cancel", busy.out.trim_end()]).ok();
-
-    let runs = Running::start(cluster.command(&["run", "--quiet", "--gpus", "9", "--", "true"]));
-    let mut job = None;
-    cluster.until("it is submitted", |cluster| {
-        let queue = cluster.json(&["queue"]);
-        job = queue.as_array().into_iter().flatten().find(|job| job["state"] == "PENDING").map(|job| job["id"].clone());
-        job.is_some()
-    });
-    cluster.ares(&["cancel", &job.unwrap_or_default().to_string()]).ok();
-    runs.ended().code(130).says(&["WARNING: job ", "needs 9 GPUs split evenly across nodes", "Ctrl-C ends the wait"]);
 }
 
 /// Two of eight GPUs are taken for two hours.
@@ -294,7 +290,7 @@ fn logs_of_ranks_and_attempts(cluster: &Cluster) {
         "Result     FAILED",
     ]);
 
-    let waiting = cluster.submit(&["--gpus", "64"], "true");
+    let waiting = cluster.submit(&["--gpus", "64", "--wait-for-nodes"], "true");
     cluster.ares(&["logs", &waiting]).refused(3, &["has no output: it has not started, and is PENDING", "-f "]);
     cluster.ares(&["cancel", &waiting]).ok();
 }

@@ -203,7 +203,7 @@ fn another_limit(cluster: &Cluster) {
 
 /// Tenants take turns by their shares, and a guarantee goes before every borrower. No node has 64 GPUs.
 fn order(cluster: &Cluster) {
-    let wait = |tenant: &str| cluster.submit(&["--tenant", tenant, "--gpus", "64"], "true");
+    let wait = |tenant: &str| cluster.submit(&["--tenant", tenant, "--gpus", "64", "--wait-for-nodes"], "true");
     let lab = [wait("lab"), wait("lab"), wait("lab")];
     let other = wait("default");
     let queue = || -> Vec<String> {
@@ -234,7 +234,11 @@ fn times(cluster: &Cluster) {
     // On a busy machine the deadline may pass before the submission arrives.
     let mut late = String::new();
     cluster.until("a job with a close deadline is accepted", |cluster| {
-        late = cluster.ares(&["submit", "--gpus", "64", "--deadline", "now+1s", "--", "true"]).out.trim().to_owned();
+        late = cluster
+            .ares(&["submit", "--gpus", "64", "--wait-for-nodes", "--deadline", "now+1s", "--", "true"])
+            .out
+            .trim()
+            .to_owned();
         !late.is_empty()
     });
     cluster.ares(&["wait", &late]).code(130).says(&["CANCELLED: it could no longer meet its deadline"]);

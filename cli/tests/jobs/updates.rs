@@ -73,7 +73,7 @@ fn gpus_and_parents(site: &Site) {
     cluster.ares(&["update", &job, "--after", &format!("afterany:{child}")]).refused(5, &["in a circle"]);
     cluster.ares(&["update", &child, "--after", "none"]).ok().says(&["no longer has dependencies"]);
     cluster.until_state(&child, "SUCCEEDED");
-    cluster.ares(&["update", &job, "--gpu-type", "h100"]).ok().says(&["8 GPUs of type h100"]);
+    cluster.ares(&["update", &job, "--gpu-type", "h100", "--wait-for-nodes"]).ok().says(&["8 GPUs of type h100"]);
     cluster.ares(&["update", &job, "--cores", "5000"]).refused(2, &["--cores"]);
     let options = ["update", &job, "--gpus", "5", "--gpu-type", "any", "--mem", "100M"];
     cluster.ares(&options).ok().says(&["x 5 GPUs; per rank", "100 MiB"]);
@@ -95,7 +95,8 @@ fn options_of_a_submission(site: &Site) {
             Field::Nodelist => "gpus",
             Field::Exclude => "cores",
             Field::Topology => "rack:prefer",
-            Field::MixTypes | Field::NoRequeue => return option.flag.to_owned(),
+            Field::Partition => "main",
+            Field::MixTypes | Field::NoRequeue | Field::WaitForNodes => return option.flag.to_owned(),
             Field::MinGpuMem => "10G",
             Field::MinBandwidth => "10GB/s",
             Field::Devices => "solver:2",
@@ -117,7 +118,7 @@ fn options_of_a_submission(site: &Site) {
     let of_submit: Vec<String> = flags.iter().map(|flag| flag.replace("--set-", "--")).collect();
     let submit = ["submit"].into_iter().chain(held).chain(of_submit.iter().map(String::as_str));
     let wanted = cluster.ares(&submit.chain(["--", "sh", "-c", "true"]).collect::<Vec<_>>()).ok().out.trim().to_owned();
-    let job = cluster.submit(&[&held[..2], &["--nodes=2", "--exclude=gpus"]].concat(), "true");
+    let job = cluster.submit(&[&held[..2], &["--nodes=2", "--exclude=gpus", "--wait-for-nodes"]].concat(), "true");
     cluster.ares(&["update", &job, "--tenant", "lab"]).refused(2, &["--set-tenant"]);
     cluster.ares(&["update", &job, "--exclude", "no-such"]).refused(3, &["no-such"]);
     cluster.ares(&["update", &job, "--nodes", ""]).code(2);
@@ -152,13 +153,19 @@ fn a_batch_script(site: &Site) {
     cluster.ares(&["partition", "set", "debug", "--constraint", "rack!=r9", "--max-limit", "30m"]).ok();
     let echo = "echo $SLURM_JOB_PARTITION $SLURM_CPUS_PER_TASK $SLURM_MEM_PER_NODE $SLURM_GPUS_ON_NODE";
     site.script("job.sh", &format!("#SBATCH -t 60 -c 64 --mem=9T --gres=gpu:8 -C a!=b -o told\n{echo}"));
-    let job = site.batch(&["job.sh"]);
+    site.run(&["sbatch", "job.sh"]).code(1).says(&["Requested node configuration is not available"]);
+    cluster.ares(&["submit", "--", "true"]).refused(2, &["--partition far"]);
+    let native = cluster.submit(&["--partition", "debug", "--time-limit", "1m"], "true");
+    cluster.until_state(&native, "SUCCEEDED");
+    assert_eq!(site.out(&["sacct", "-XnP", "-r", "debug", "-o", "JobID"]).trim_end(), native);
+    let job = site.batch(&["--wait-for-nodes", "job.sh"]);
+    assert_eq!(cluster.json(&["show", &job])["partitions"], serde_json::json!(["far"]));
     let named = format!("jobid={job}");
-    cluster.ares(&["update", &job, "--partition", "none-such"]).refused(2, &["the cluster has debug, far"]);
+    cluster.ares(&["update", &job, "--partition", "none-such"]).refused(3, &["the cluster has debug, far"]);
     site.run(&["scontrol", "update", &named, "partition=debug"]).code(1).says(&["time limit is invalid"]);
     site.run(&["scontrol", "update", &named, "gres=mps:50"]).code(1).says(&["gpu:N"]);
     site.out(&["scontrol", "update", &named, "partition=debug", "timelimit=10"]);
-    assert_eq!(cluster.json(&["show", &job])["constraint"], "rack!=r9&a!=b");
+    assert_eq!(cluster.json(&["show", &job])["constraint"], "a!=b");
     site.out(&["scontrol", "update", &named, "gres=gpu:2", "numcpus=1", "minmemorynode=200", "dependency="]);
     cluster.until_state(&job, "SUCCEEDED");
     assert_eq!(read(&site.here, "told"), "debug 1 200 2\n");

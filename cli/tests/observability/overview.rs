@@ -38,12 +38,13 @@ fn totals_count_arrays_gangs_and_shares() {
     cluster.until_ready(3);
     cluster.ares(&["tenant", "create", "lab", "--limit-gpus", "12"]).ok();
     cluster.ares(&["tenant", "create", "vision", "--parent", "lab", "--limit-gpus-per-user", "4"]).ok();
+    cluster.ares(&["partition", "set", "main", "--default"]).ok();
     cluster.ares(&["partition", "set", "far", "--constraint", "rack=r2"]).ok();
     cluster.ares(&["license", "set", "solver", "1"]).ok();
     cluster.ares(&["priority", "create", "low", "--value", "0"]).ok();
 
     let gang = submit_as(cluster, "ann", "--tenant vision --nodes 2 --gpus-per-node 2");
-    let share = submit_as(cluster, "bob", "--gpus 0.25 --nodelist more --label partition=far");
+    let share = submit_as(cluster, "bob", "--gpus 0.25 --nodelist more --partition far");
     let array = submit_as(cluster, "bob", "--gpus 1 --array 0-9%2 --nodelist gpus");
     let plain = submit_as(cluster, "cy", "--nodelist gpus --label partition=private");
     let tasks = [1, 2].map(|nth| (array.parse::<u64>().expect("an ID") + nth).to_string());

@@ -161,8 +161,9 @@ fn a_lent_job_runs_on_the_partner_and_is_tracked_from_its_home_cluster() {
         // The reason depends on a recent response from berlin.
         munich.until(why, |munich| {
             let waits = munich.ares(&[&["submit"], &options[..], &["--", "true"]].concat()).ok();
+            let explanation = munich.ares(&["why", waits.out.trim()]).ok();
             munich.ares(&["cancel", waits.out.trim()]).ok();
-            waits.err.contains("WARNING") && waits.err.contains(why)
+            explanation.out.contains(why.trim_start_matches("berlin: "))
         });
     }
     berlin.ares(&["clusters", "set", "--price", "v10=1"]).ok().says(&["type v100 have no price"]);

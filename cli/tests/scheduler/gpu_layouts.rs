@@ -50,7 +50,7 @@ fn a_gpu_request_larger_than_a_node_is_split_across_nodes() {
         cluster.until_state(job, "CANCELLED");
     }
 
-    let thirteen = cluster.submit(&["--gpus", "13"], "true");
+    let thirteen = cluster.submit(&["--gpus", "13", "--wait-for-nodes"], "true");
     let why = cluster.json(&["why", &thirteen]);
     let wanted = "needs 13 GPUs split evenly across nodes; no set of nodes fits such a split, 12 as 2 x 6 or 14 as 2 x 7 \
          would fit";

@@ -79,7 +79,7 @@ fn placement_honours_node_lists_exclusions_and_label_constraints() {
     cluster.until_state(&first, "RUNNING");
     assert_eq!(where_it_ran(&["--gpus", "h100:8|v100:8"]), "v");
 
-    let options = ["--constraint", "rack=r7 & ssd", "--exclude", "v,w"];
+    let options = ["--constraint", "rack=r7 & ssd", "--exclude", "v,w", "--wait-for-nodes"];
     let waits = cluster.submit(&options, "true");
     let shown = cluster.json(&["show", &waits]);
     assert_eq!((&shown["constraint"], &shown["reason_code"]), (&"rack=r7&ssd".into(), &"CONSTRAINT".into()), "{shown}");

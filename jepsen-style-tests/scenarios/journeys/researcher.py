@@ -180,7 +180,7 @@ def other_habits(lab: Lab) -> None:
 @JOURNEY.step
 def pending_advice(lab: Lab) -> None:
     ann = uploaded_project(lab, "pending")
-    job = ann.submit("--gpus 1 --gpu-type h100 -- python3 fit.py")
+    job = ann.submit("--gpus 1 --gpu-type h100 --wait-for-nodes -- python3 fit.py")
     why = ann.json(f"why {job}")
     equal(why["code"], "NO_SUCH_GPU_TYPE", "the reason")
     ann.run(f"ares update {job} {why['changes'][0]['ask']}")

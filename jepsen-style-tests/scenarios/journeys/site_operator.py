@@ -158,6 +158,8 @@ def from_slurm(lab: Lab) -> None:
         equal(bob.read("out"), f"{node} robotics normal 2\n", f"the job in {partition}")
     refused = lab.users["ann"].attempt(f"{bob.cwd}/links/sbatch -p owned --wrap true")
     require(refused.returncode, "another team may use the owned partition")
+    # The later steps need more nodes and time than the imported default has.
+    olga.run("ares partition set all --default")
 
 
 @JOURNEY.step

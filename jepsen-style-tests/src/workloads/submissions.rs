@@ -86,6 +86,7 @@ pub fn submission() -> v1::SubmitJobRequest {
     let job = v1::JobSpec {
         shape: Some(v1::Shape { gpus_per_rank: 1, gpu_types: vec!["none".into()], ..Default::default() }),
         body: Some(v1::Body { argv: vec!["true".into()], ..Default::default() }),
+        wait_for_nodes: true,
         ..Default::default()
     };
     v1::SubmitJobRequest::new(job, "load")

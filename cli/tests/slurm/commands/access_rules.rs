@@ -50,7 +50,13 @@ fn no_command_reaches_the_nodes_of_another_tenants_partition() {
     site.run(&["scontrol", "show", "partition", "vision"]).ok().shows(&["AllowAccounts=vision"]);
 
     site.run(&["sbatch", "-p", "vision", "--wrap=true"]).code(1);
-    let native = site.cluster.ares(&["submit", "--nodelist", "owned", "--", "true"]).ok().out.trim().to_owned();
+    let native = site
+        .cluster
+        .ares(&["submit", "--nodelist", "owned", "--wait-for-nodes", "--", "true"])
+        .ok()
+        .out
+        .trim()
+        .to_owned();
     site.cluster.until_reason(&native, "CONSTRAINT");
     let unnamed = site.run(&["sbatch", "--test-only", "--wrap=true"]);
     assert_eq!(unnamed.code, 1, "{unnamed:?}");
