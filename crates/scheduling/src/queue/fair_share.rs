@@ -2,8 +2,8 @@
 //!
 //! Between the children of one tenant: those within their guarantee go first, then one for whose first task GPUs idle,
 //! then those with the lowest dominant share by weight (DRF, Ghodsi 2011, in a tree), then those whose first task is
-//! the oldest. A tenant's own tasks count as one more child of weight 1. Inside a tenant: priority, `nice`, response
-//! ratio (`tenant_queue`). The policy `fifo` ignores tenants and ratios: priority, `nice`, place in the queue.
+//! the oldest. A tenant's own tasks count as one more child of weight 1. Inside a tenant: priority, `nice`, the user's
+//! GPUs, response ratio (`tenant_queue`). The policy `fifo` ignores tenants and users: priority, `nice`, place in the queue.
 //!
 //! If a tenant's first task would exceed its guarantee, its first task within the guarantee goes ahead, because it
 //! would otherwise preempt borrowers that have just started. It does not overtake an aged task or one with a planned

@@ -1,10 +1,9 @@
-//! The order of the waiting jobs of one tenant and one priority: the lowest `nice` first, then the highest response
-//! ratio. That is the time waited over the likely run time, which is guessed from the user's last jobs. The simulator's
-//! `default` goes by this ratio and by age alone.
+//! The order of the waiting jobs of one tenant and one priority: the lowest `nice` first, then the user who holds the
+//! fewest GPUs, then the highest response ratio. That is the time waited over the likely run time, which is guessed from
+//! the user's last jobs.
 //!
-//! *Busy* users, with four or more running jobs, rank behind the others, and among themselves by their GPUs. The next
-//! task of a running array ranks behind the single jobs of users who are not busy, and alternates with other arrays and
-//! users by each user's GPUs.
+//! A few GPUs count as none (`counted_gpus`), except for the next task of a running array. That has no ratio, so arrays
+//! alternate by their users' GPUs alone.
 //!
 //! While nodes idle for a job with a planned start, no other job of its priority overtakes it: the nodes would
 //! have idled in vain. A job without a time limit overtakes none that has a planned start: it may hold the nodes for
@@ -32,8 +31,10 @@ use crate::backfill::held_starts::RecordedStart;
 const MAX_CLASSES_SCANNED: usize = 16;
 const MAX_JOBS_SCANNED: usize = 32;
 
-/// The running jobs from which a user is busy.
-const BUSY_JOBS: u32 = 4;
+/// A user's GPUs count from this many on, or from this fraction of their tenant's if that is less. Counting the first
+/// GPU raises the mean slowdown on a published trace by more than a tenth.
+const FEW_GPUS: u64 = 8;
+const FEW_GPUS_DIVISOR: u64 = 8;
 
 /// Resolution of the ratio.
 const RATIO_SCALE: u128 = 1 << 20;
@@ -116,10 +117,10 @@ pub struct Rank {
     held: bool,
     /// The job has used its time slice, and ranks behind those that have not.
     late: bool,
-    /// See `load_bucket`.
-    user_load: u32,
-    /// For the next task of a running array, its user's GPUs plus one; 0 for other jobs.
-    sweep: u32,
+    /// See `counted_gpus`.
+    user_gpus: u32,
+    /// The next task of a running array ranks behind the other jobs of users with as many GPUs.
+    is_running_array: bool,
     ratio: Reverse<u64>,
     /// Place in the order of submission.
     seq: u64,
@@ -133,25 +134,18 @@ impl Rank {
         let ratio = u64::try_from(ratio).unwrap_or(u64::MAX);
         // The highest number stands for aged jobs, the second highest for protected ones.
         let ratio = Reverse(if aged { u64::MAX } else { ratio.min(u64::MAX - 2) });
-        Self { behind: true, nice: 0, held: false, late: false, user_load: 0, sweep: 0, ratio, seq }
+        Self { behind: true, nice: 0, held: false, late: false, user_gpus: 0, is_running_array: false, ratio, seq }
     }
 
-    /// Accounts for the user's load, now and at the last cycle. `under_way` means a running array.
-    fn beside(self, running: UserLoad, previously_running: UserLoad, under_way: bool) -> Self {
-        let user_load = load_bucket(running).max(load_bucket(previously_running));
-        match (self.ratio.0, under_way) {
-            (u64::MAX, _) => self,
-            (_, true) => Self { user_load, sweep: running.gpus.saturating_add(1), ratio: Reverse(0), ..self },
-            (_, false) => Self { user_load, ..self },
+    /// Accounts for the GPUs that the user holds. An aged job goes first whatever they are.
+    fn with_user_gpus(self, held: u32, few: u32, is_running_array: bool) -> Self {
+        if self.ratio.0 == u64::MAX {
+            return self;
         }
-    }
-
-    /// While an array runs, the single jobs of a heavy user alternate with it as another array would.
-    fn beside_array(self, running: UserLoad) -> Self {
-        match self.user_load > 0 {
-            true => Self { sweep: running.gpus.saturating_add(1), ..self },
-            false => self,
+        if is_running_array {
+            return Self { user_gpus: held, is_running_array, ratio: Reverse(0), ..self };
         }
+        Self { user_gpus: counted_gpus(held, few), ..self }
     }
 
     /// The rank of a job for which nodes idle.
@@ -188,8 +182,8 @@ pub(crate) struct TenantQueue<'a> {
     known_starts: BTreeSet<Waiter>,
     /// The last visited job held back jobs without a time limit, only by its planned start.
     released_held_jobs: bool,
-    /// A running array waits at this level.
-    has_array: bool,
+    /// See `few_gpus`.
+    few_gpus: u32,
 }
 
 /// Jobs of one class.
@@ -263,7 +257,7 @@ impl<'a> TenantQueue<'a> {
             carryover,
             known_starts: BTreeSet::new(),
             released_held_jobs: false,
-            has_array: false,
+            few_gpus: few_gpus(state, tenant),
         };
         line.enter_level(skip);
         line
@@ -388,8 +382,8 @@ impl<'a> TenantQueue<'a> {
             OrderBy::Fair if !is_array && self.carryover.is_protected(waiter.job) => rank.protected(),
             OrderBy::Fair => {
                 let under_way = job.is_some_and(is_running_array) || again;
-                let rank = rank.beside(running.plus(started), previously_running, under_way);
-                let rank = if self.has_array { rank.beside_array(running.plus(started)) } else { rank };
+                let held = running.plus(started).gpus.max(previously_running.gpus);
+                let rank = rank.with_user_gpus(held, self.few_gpus, under_way);
                 Rank { held: rank.ratio.0 < u64::MAX && self.is_held(waiter), ..rank }
             }
             OrderBy::Fifo => rank,
@@ -466,7 +460,6 @@ impl<'a> TenantQueue<'a> {
     fn find_heads(&mut self, skip: &BTreeSet<QueueKey>) {
         let (state, level) = (self.state, self.passed.level);
         self.known_starts = self.known_starts_here(skip);
-        self.has_array = false;
         let mut before: Option<(UserId, u64, ClassRank)> = None;
         for waiter in state.index.kins.firsts(level).take_while(|waiter| waiter.kin.level() == level) {
             let stands = |other: &Waiter| !skip.contains(&other.key());
@@ -496,12 +489,6 @@ impl<'a> TenantQueue<'a> {
                     again: false,
                 });
             }
-        }
-        let heads = || self.heads.iter().map(|(_, kin)| *kin);
-        if heads().any(|kin| self.kin[kin].job.is_some_and(is_running_array)) {
-            let heads: Vec<usize> = heads().collect();
-            self.has_array = true;
-            heads.into_iter().for_each(|kin| self.rank_again(kin));
         }
     }
 
@@ -533,17 +520,24 @@ pub(crate) fn has_endless_below(state: &State, job: &Job) -> bool {
     below.any(|first| first.kin.limit_ms == 0)
 }
 
-/// 0 unless the user is busy, and then by GPUs: fewer than 32, fewer than 256, and so on. Users in one bucket rank equally.
-/// On published traces, finer buckets or counting the GPUs of a few large jobs cost more than the ratio gains.
-fn load_bucket(load: UserLoad) -> u32 {
-    if load.jobs < BUSY_JOBS { 0 } else { (u32::BITS - load.gpus.leading_zeros()) / 3 }
+/// The number of GPUs from which those of the tenant's users count.
+fn few_gpus(state: &State, tenant: TenantId) -> u32 {
+    let of_tenant = state.tenants.get(&tenant).map_or(0, |tenant| tenant.used.all_gpus());
+    (of_tenant / FEW_GPUS_DIVISOR).min(FEW_GPUS) as u32
 }
 
-/// Whether the first job's user is in a lower load bucket than the second's.
+/// The GPUs by which a user ranks. Those who hold fewer than `few` rank equally, so that short jobs still move up.
+fn counted_gpus(held: u32, few: u32) -> u32 {
+    if held < few { 0 } else { held }
+}
+
+/// Whether the first job goes before the second, of the same tenant, by the GPUs that their users hold.
 pub(crate) fn has_lower_user_load(state: &State, first: &Job, second: &Job) -> bool {
-    let step =
-        |job: &Job| load_bucket(state.index.user_loads.get(&(job.tenant, job.user)).copied().unwrap_or_default());
-    step(first) < step(second)
+    let gpus_of = |job: &Job| {
+        let held = state.index.user_loads.get(&(job.tenant, job.user)).map_or(0, |load| load.gpus);
+        counted_gpus(held, few_gpus(state, job.tenant))
+    };
+    gpus_of(first) < gpus_of(second)
 }
 
 /// The array has running tasks. It does not age meanwhile, since its tasks start one after the other.
@@ -567,8 +561,8 @@ fn rank(state: &State, waiter: &Waiter, job: Option<&Job>, guess_ms: u64) -> Ran
             nice: waiter.kin.nice,
             held: false,
             late: false,
-            user_load: 0,
-            sweep: 0,
+            user_gpus: 0,
+            is_running_array: false,
             ratio: Reverse(0),
             seq: waiter.seq,
         };

@@ -285,8 +285,9 @@ fn within_a_tenant_jobs_are_ordered_by_wait_over_estimated_run_time() {
     let quick = [submit(&mut site, "quick", 0), submit(&mut site, "quick", 0)];
     let below = submit(&mut site, "quick", -1);
     assert_eq!(order_of(&site), [&quick[..], &[slow, fresh, below]].concat(), "one guess has 500 min, one the limit");
-    assert_eq!(site.plan().places[0].task.job, quick[0]);
-    assert_eq!(site.reason(slow).code(), site.reason(fresh).code());
+    let plan = site.plan();
+    assert_eq!(plan.places[0].task.job, quick[0]);
+    assert_eq!(plan.planned_starts[0].task.job, slow, "the other user then holds more GPUs");
     policy(&mut site, OrderBy::Fifo, 0);
     assert_eq!(order_of(&site), [&[slow, fresh][..], &quick, &[below]].concat(), "fifo learns nothing");
 }

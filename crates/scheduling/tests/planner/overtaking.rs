@@ -74,7 +74,8 @@ fn cycle(site: &mut Site, limits: &mut Limits) -> Vec<(JobId, Token)> {
 fn starts_in_time(resource: Resource, limits_ms: [u64; 3], task_minutes: u64, service_days: u64) -> bool {
     let (mut site, mut limits) = (resource.site(), Limits::for_leader());
     let ([service, task, large], [service_ms, task_ms, large_ms]) = (resource.shapes(), limits_ms);
-    site.submit_limited("default", service, 0, &[], service_ms);
+    // Were the service its user's own, the job would not be ahead of the sweep.
+    site.submit_by("cem", service, 0, service_ms);
     assert_eq!(site.start().len(), 1);
     site.wait_ms(service_days * DAY);
     site.submit_array_by("bob", "", task, 1_000, task_ms);

@@ -320,9 +320,12 @@ fn a_gang_starts_promptly_despite_a_large_array() {
     assert!(waited <= 25, "{waited} s");
 }
 
-/// Of a user's sixteen jobs fourteen end at once, while another user's gang waits for all nodes: how many jobs start
-/// then.
+/// All fourteen jobs of a user end at once, while another user's gang waits for all nodes: how many jobs start then.
 fn starts_when_many_end(mut site: Site, gang: Shape) -> usize {
+    for _ in 0..2 {
+        site.submit_by("cem", gpus(1), 0, 600_000);
+    }
+    site.start().into_iter().for_each(|token| site.started(token));
     for _ in 0..40 {
         site.submit_by("ann", gpus(1), 0, 600_000);
     }
@@ -331,7 +334,7 @@ fn starts_when_many_end(mut site: Site, gang: Shape) -> usize {
     site.wait_ms(60_000);
     let gang = site.submit_by("bob", gang, 0, 3_600_000);
     let limits = Limits { carryover: site.plan().carryover(&site.state), ..Limits::default() };
-    running[..14].iter().for_each(|token| site.finish(*token));
+    running.iter().for_each(|token| site.finish(*token));
     let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
     assert_eq!(plan.planned_starts[0].task.job, gang);
     plan.places.len()

@@ -41,7 +41,10 @@ fn why_with_carryover(site: &Site, job: JobId, carryover: &Arc<Carryover>) -> Wh
 
 #[test]
 fn a_small_job_does_not_overtake_a_planned_start_of_its_tenant() {
-    let mut site = beside_short_jobs(3);
+    let mut site = beside_short_jobs(0);
+    // A third user's, or `cem` would rank behind `bob` anyway.
+    (0..3).for_each(|_| _ = site.submit_by("dan", gpus(1), 0, 10 * MINUTE));
+    site.start();
     let whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
     let carryover = site.plan().carryover(&site.state);
     let small = site.submit_by("cem", gpus(1), 0, 10 * MINUTE);
@@ -106,7 +109,7 @@ fn why_names_the_overtaking_job_and_the_cause() {
     let why = "shorter jobs move up faster";
     assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: {why}")), "{lines:?}");
     let lines = why_with_carryover(&site, short, &carryover).assumes;
-    assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: its user has less running")));
+    assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: its user holds fewer GPUs")));
 }
 
 /// Once GPUs idle for a job, another tenant's turn does not take them. A job that has come before has no time limit, so the start is

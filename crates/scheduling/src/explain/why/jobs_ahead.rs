@@ -161,7 +161,7 @@ impl<'a> JobsAhead<'a> {
                 let why = "a running array takes turns with other jobs";
                 return Some(format!("job {id}, submitted later, goes first whenever it fits: {why}"));
             }
-            () if has_lower_user_load(state, first, job) => "its user has less running",
+            () if has_lower_user_load(state, first, job) => "its user holds fewer GPUs",
             () => "shorter jobs move up faster",
         };
         Some(format!("job {id}, submitted later, goes first: {why}"))

@@ -101,8 +101,8 @@ impl PendingJob<'_> {
             None if first.spec.nice() < job.spec.nice() => return ": its --nice is lower".to_owned(),
             _ if is_smaller => "it is smaller, and used resources that were not reserved for this job",
             Some(_) => "fair share favoured its tenant then, or it fitted when this job could not start",
-            None if is_fair && has_lower_user_load(state, first, job) => "its user has less running",
-            None if is_fair => "shorter jobs move up faster, or its user had less running then",
+            None if is_fair && has_lower_user_load(state, first, job) => "its user holds fewer GPUs",
+            None if is_fair => "shorter jobs move up faster, or its user held fewer GPUs then",
             None => "it used resources that were not reserved for this job",
         };
         format!(", probably since {why}")

@@ -15,6 +15,7 @@ mod properties;
 mod push;
 mod scenario;
 mod subtree_limits;
+mod user_order;
 
 use std::fmt::Write;
 
