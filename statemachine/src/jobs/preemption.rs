@@ -374,9 +374,20 @@ impl State {
     }
 
     pub fn preempts_by_class(&self, job: &Job) -> bool {
-        let Some(class) = self.class_of(job) else { return false };
-        // The class may have begun to preempt, or been created anew, after it admitted the job.
-        class.preempts && (!self.is_closed_by_default() || self.class_admits(class, Some(job.tenant)))
+        self.class_of(job).is_some_and(|class| class.preempts && self.still_admits(class, job))
+    }
+
+    /// How the job ranks against other tenants' jobs before fair share does; 0 unless its class is across tenants. As
+    /// in preemption, its user's own number can only lower that.
+    pub fn tier(&self, job: &Job) -> i32 {
+        let Some(class) = self.class_of(job).filter(|class| class.across_tenants) else { return 0 };
+        let tier = job.spec.priority.min(class.value);
+        if tier > 0 && !self.still_admits(class, job) { 0 } else { tier }
+    }
+
+    /// The class may have got its powers, or been created anew, after it admitted the job.
+    fn still_admits(&self, class: &Priority, job: &Job) -> bool {
+        !self.is_closed_by_default() || self.class_admits(class, Some(job.tenant))
     }
 
     /// Whether a job of higher priority may preempt this one.

@@ -153,7 +153,7 @@ pub struct Priority {
     /// Its jobs may preempt preemptible jobs of a lower priority.
     pub preempts: bool,
     pub preemptible: bool,
-    /// Its value also orders jobs of different tenants.
+    /// Its value also orders jobs of different tenants. See `State::tier`.
     #[serde(with = "Extension::<260>")]
     pub across_tenants: bool,
 }

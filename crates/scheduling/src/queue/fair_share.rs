@@ -15,6 +15,8 @@
 //! A task that an operator has pushed goes before all others of its tenant, and before those of other tenants unless
 //! they are within a guarantee. Of two pushes, the later goes first.
 //!
+//! A tier (`tiers`) ranks after guarantees, pushes and tasks for which GPUs idle, and before shares and aged tasks.
+//!
 //! A share is the dominant share of current usage plus that of the average usage over the half-life. It changes with
 //! every placement.
 
@@ -31,7 +33,8 @@ use statemachine::tenants::quota::{Amounts, Usage};
 use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
 use super::quota::has_guarantees;
-use super::tenant_queue::{self, Carryover, QueueCursor, TenantQueue};
+use super::tenant_queue::{self, Carryover};
+use super::tiers::{LaneCursors, Lanes, has_tiers, tier_of};
 
 /// Fixed-point scale of shares.
 const SHARE_SCALE: u128 = 1_000_000_000_000;
@@ -42,7 +45,7 @@ const LN_2: u128 = 693_147;
 /// A resumable position in the queue order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    passed: BTreeMap<TenantId, QueueCursor>,
+    passed: BTreeMap<TenantId, LaneCursors>,
     /// Tasks that were visited out of order: aged ones, and those within a guarantee.
     early: BTreeSet<QueueKey>,
     /// Tasks with planned starts, in the order; set by `plan`.
@@ -56,14 +59,15 @@ pub struct Order<'a> {
     tree: BTreeMap<TreeNode, TreeNodeState>,
     passed: Position,
     /// The tasks of each tenant by priority and ratio.
-    queues: BTreeMap<TenantId, TenantQueue<'a>>,
-    /// Each tenant's unvisited pushed tasks, and then its aged ones, oldest first.
+    queues: BTreeMap<TenantId, Lanes<'a>>,
+    /// Each tenant's unvisited tasks from `early_tasks`.
     aged: BTreeMap<TenantId, VecDeque<QueueKey>>,
     /// Each tenant's first tasks within a guarantee, in order, computed on demand. Usage only grows, so a task that no
     /// longer fits is dropped.
     within: BTreeMap<TenantId, VecDeque<QueueKey>>,
     /// Some tenant has a guarantee, and several tenants have tasks waiting.
     has_rivals: bool,
+    has_tiers: bool,
     carryover: Arc<Carryover>,
 }
 
@@ -116,6 +120,7 @@ struct Rank {
     guarantee: Guarantee,
     /// False if GPUs are held idle for the first task and its start is known, so that it keeps its turn.
     can_wait: bool,
+    tier: Reverse<i32>,
     /// In `SHARE_SCALE`ths, divided by the weight.
     share: u64,
     /// Place of the first task in the queue.
@@ -157,21 +162,45 @@ impl<'a> Order<'a> {
         let (tree, queues, aged, within) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
         let has_rivals = is_fair && has_guarantees(state) && waiting_tenants(state).nth(1).is_some();
-        let mut order = Self { state, capacity, tree, passed, queues, aged, within, has_rivals, carryover };
+        let has_tiers = has_tiers(state);
+        let mut order = Self { state, capacity, tree, passed, queues, aged, within, has_rivals, has_tiers, carryover };
         order.tree.insert(TreeNode::Root, TreeNodeState::default());
         let below = sums_below(state);
         for tenant in waiting_tenants(state) {
             order.insert_tenant(tenant, &below);
-            let aged = pushed_tasks(state, tenant).chain(aged_tasks(state, tenant, could_run));
-            let aged = aged.filter(|key| !order.passed.early.contains(key)).collect();
-            order.aged.insert(tenant, aged);
-            let passed = order.passed.passed.get(&tenant).cloned();
-            order
-                .queues
-                .insert(tenant, TenantQueue::new(state, tenant, passed, &order.passed.early, order.carryover.clone()));
+            let passed = order.passed.passed.get(&tenant).cloned().unwrap_or_default();
+            order.queues.insert(tenant, Lanes::new(state, tenant, passed, &order.passed.early, &order.carryover));
+        }
+        let is_tier_waiting = order.queues.values().any(|lanes| lanes.first_ahead().is_some());
+        for tenant in waiting_tenants(state) {
+            let early = order.early_tasks(tenant, is_tier_waiting, could_run);
+            order.aged.insert(tenant, early);
             order.rank(tenant);
         }
         order
+    }
+
+    /// The tenant's unvisited tasks that go before its queue: pushed ones, then those for which GPUs idle if a tier
+    /// could take these, then aged ones.
+    fn early_tasks(
+        &self,
+        tenant: TenantId,
+        is_tier_waiting: bool,
+        could_run: &mut dyn FnMut(&'a JobSpec) -> bool,
+    ) -> VecDeque<QueueKey> {
+        let state = self.state;
+        let mut early: VecDeque<QueueKey> = pushed_tasks(state, tenant).collect();
+        let mut aged = aged_tasks(state, tenant, could_run);
+        if is_tier_waiting {
+            let mut promised = self.carryover.promised_tasks(state, tenant);
+            promised.retain(|key| !early.contains(key));
+            // An aged task in a tier is first in its own lane.
+            aged.retain(|key| !promised.contains(key) && tier_of(state, key.task.job) <= 0);
+            early.extend(promised);
+        }
+        early.extend(aged);
+        early.retain(|key| !self.passed.early.contains(key));
+        early
     }
 
     /// The position from which a later cycle can resume.
@@ -186,7 +215,7 @@ impl<'a> Order<'a> {
 
     /// Whether the tenant's last visited task held back jobs without a time limit, only by its planned start.
     pub(crate) fn released_held_jobs(&self, tenant: TenantId) -> bool {
-        self.queues.get(&tenant).is_some_and(TenantQueue::released_held_jobs)
+        self.queues.get(&tenant).is_some_and(Lanes::released_held_jobs)
     }
 
     /// Records that a task of this job starts, or that a task of this array gets a claim. An array with more startable
@@ -311,12 +340,13 @@ impl<'a> Order<'a> {
                 OrderBy::Fair => Rank {
                     guarantee,
                     can_wait: !self.carryover.is_promised(key.task.job),
+                    tier: Reverse(if self.has_tiers { tier_of(self.state, key.task.job) } else { 0 }),
                     share: standing.share,
                     seq: key.seq,
                 },
                 OrderBy::Fifo => {
                     let share = urgency(self.state, key, aged);
-                    Rank { guarantee, can_wait: true, share, seq: key.seq }
+                    Rank { guarantee, can_wait: true, tier: Reverse(0), share, seq: key.seq }
                 }
             };
             (rank, key)
@@ -337,8 +367,11 @@ impl<'a> Order<'a> {
     }
 
     fn next_of(&mut self, tenant: TenantId) -> Option<QueueKey> {
-        let aged = self.first_aged(tenant);
-        let first = aged.or_else(|| self.queues.get(&tenant)?.first())?;
+        let lanes = self.queues.get(&tenant)?;
+        let precedes_tiers =
+            |key: &QueueKey| self.own_rank(*key) != Guarantee::Beyond || self.carryover.is_promised(key.task.job);
+        let aged = self.first_aged(tenant).filter(|key| lanes.first_ahead().is_none() || precedes_tiers(key));
+        let first = aged.or_else(|| lanes.first())?;
         let stays = aged.is_some() || self.carryover.planned.contains(&first.task.job);
         let within = self.first_within(tenant, first);
         Some(within.filter(|_| !stays).unwrap_or(first))

@@ -5,4 +5,5 @@ pub(crate) mod files_quota;
 pub(crate) mod licenses;
 pub(crate) mod quota;
 pub mod tenant_queue;
+pub(crate) mod tiers;
 pub(crate) mod user_limits;

@@ -25,6 +25,7 @@ use statemachine::state::{QueueKey, SchedulingClass, UserLoad, UserLoads, Waiter
 use statemachine::{JobId, NodeId, State, TaskKey, TenantId, UserId};
 
 use super::quota::has_guarantees;
+use super::tiers::Lane;
 use crate::backfill::held_starts::RecordedStart;
 
 /// Maximum number of classes, and of jobs per class, that `TenantQueue::first_matching` scans.
@@ -85,6 +86,15 @@ impl Carryover {
     /// Whether the job is protected and has a known start. Other tenants then cannot take its nodes by fair share either.
     pub(crate) fn is_promised(&self, job: JobId) -> bool {
         self.is_protected(job) && self.has_known_start(job)
+    }
+
+    /// The tenant's waiting jobs for which `is_promised` holds.
+    pub(super) fn promised_tasks(&self, state: &State, tenant: TenantId) -> Vec<QueueKey> {
+        let of_tenant = self.known_starts.iter().filter(|first| first.kin.tenant == tenant);
+        let promised = of_tenant.filter(|first| self.is_protected(first.job) && state.index.kins.contains(first));
+        let mut tasks: Vec<QueueKey> = promised.map(|first| first.key()).collect();
+        tasks.sort_unstable();
+        tasks
     }
 
     /// The summary that the leader shares with other replicas.
@@ -166,9 +176,10 @@ pub(crate) struct QueueCursor {
     last: BTreeMap<SchedulingClass, (u64, JobId)>,
 }
 
-/// The waiting jobs of one tenant, from the highest priority down.
-pub(crate) struct TenantQueue<'a> {
+/// The waiting jobs of one tenant and lane, from the highest priority down.
+pub(super) struct TenantQueue<'a> {
     state: &'a State,
+    lane: Lane,
     passed: QueueCursor,
     kin: Vec<ClassQueue<'a>>,
     /// The first job of each class at this level, in order, with the class's place in `kin`.
@@ -241,6 +252,7 @@ impl<'a> TenantQueue<'a> {
     pub fn new(
         state: &'a State,
         tenant: TenantId,
+        lane: Lane,
         passed: Option<QueueCursor>,
         skip: &BTreeSet<QueueKey>,
         carryover: Arc<Carryover>,
@@ -249,6 +261,7 @@ impl<'a> TenantQueue<'a> {
         let passed = passed.unwrap_or(QueueCursor { level, last: BTreeMap::new() });
         let mut line = Self {
             state,
+            lane,
             passed,
             kin: Vec::new(),
             heads: BTreeSet::new(),
@@ -283,7 +296,7 @@ impl<'a> TenantQueue<'a> {
             let behind = state.index.kins.behind(first).take(if again { 0 } else { MAX_JOBS_SCANNED });
             for waiter in std::iter::once(first).chain(behind) {
                 let job = state.jobs.get(&waiter.job).map(|job| &job.value);
-                if job.is_some_and(fits) && (again || !skip.contains(&waiter.key())) {
+                if job.is_some_and(fits) && (again || is_left(state, self.lane, &waiter, skip)) {
                     found.push((waiter.kin.level(), self.rank(&waiter, job, class_rank, again), waiter.key()));
                 }
             }
@@ -415,7 +428,7 @@ impl<'a> TenantQueue<'a> {
         let of_kin = &mut self.kin[kin];
         let head = of_kin.head;
         let behind = of_kin.behind.get_or_insert_with(|| Box::new(state.index.kins.behind(head)));
-        if let Some(next) = behind.find(|other| skip.is_empty() || !skip.contains(&other.key())) {
+        if let Some(next) = behind.find(|other| is_left(state, self.lane, other, skip)) {
             (of_kin.head, of_kin.job) = (next, of_kin.rows.get(next.job));
             let (job, class_rank) = (of_kin.job, of_kin.class_rank);
             let rank = self.rank(&next, job, class_rank, false);
@@ -449,7 +462,9 @@ impl<'a> TenantQueue<'a> {
                 *level = first.kin.level();
                 last.clear();
             }
-            self.find_heads(skip);
+            if self.lane.may_have(level.priority.0) {
+                self.find_heads(skip);
+            }
             if !self.heads.is_empty() || !self.descend() {
                 return;
             }
@@ -460,9 +475,10 @@ impl<'a> TenantQueue<'a> {
     fn find_heads(&mut self, skip: &BTreeSet<QueueKey>) {
         let (state, level) = (self.state, self.passed.level);
         self.known_starts = self.known_starts_here(skip);
+        let lane = self.lane;
         let mut before: Option<(UserId, u64, ClassRank)> = None;
         for waiter in state.index.kins.firsts(level).take_while(|waiter| waiter.kin.level() == level) {
-            let stands = |other: &Waiter| !skip.contains(&other.key());
+            let stands = |other: &Waiter| is_left(state, lane, other, skip);
             let first = match self.passed.last.get(&waiter.kin) {
                 None if stands(&waiter) => Some(waiter),
                 None => state.index.kins.behind(waiter).find(stands),
@@ -502,10 +518,15 @@ impl<'a> TenantQueue<'a> {
             .take_while(|first| first.kin.level() == *level);
         let is_passed = |first: &Waiter| last.get(&first.kin).is_some_and(|last| (first.seq, first.job) <= *last);
         let stands = |first: &&Waiter| {
-            self.state.index.kins.contains(first) && !is_passed(first) && !skip.contains(&first.key())
+            self.state.index.kins.contains(first) && !is_passed(first) && is_left(self.state, self.lane, first, skip)
         };
         here.filter(stands).copied().collect()
     }
+}
+
+/// Whether the job is in the lane, and was not taken out of order.
+fn is_left(state: &State, lane: Lane, waiter: &Waiter, skip: &BTreeSet<QueueKey>) -> bool {
+    (skip.is_empty() || !skip.contains(&waiter.key())) && lane.has(state, waiter)
 }
 
 /// The first job of each class of the tenant's lower priorities.
@@ -547,10 +568,10 @@ pub(crate) fn is_running_array(job: &Job) -> bool {
 
 /// The time-independent part of a job's rank; lower goes first. All tasks of an array, not only the next, precede the
 /// jobs of its tenant with a higher value.
-pub(crate) fn standing(state: &State, id: JobId, job: &Job) -> (Reverse<i32>, i16, bool) {
+pub(crate) fn standing(state: &State, id: JobId, job: &Job) -> (Reverse<(bool, i32)>, i16, bool) {
     let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
     let rank = rank(state, &Waiter { kin: SchedulingClass::new(job, task), seq: job.seq, job: id }, Some(job), 0);
-    (Reverse(job.spec.priority), rank.nice, rank.late)
+    (Reverse((state.tier(job) > 0, job.spec.priority)), rank.nice, rank.late)
 }
 
 fn rank(state: &State, waiter: &Waiter, job: Option<&Job>, guess_ms: u64) -> Rank {

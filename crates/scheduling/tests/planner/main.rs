@@ -35,6 +35,7 @@ mod spillover;
 mod start_estimates;
 mod starvation;
 mod stories;
+mod tiers;
 mod user_limits;
 mod victims;
 mod why;

@@ -161,10 +161,9 @@ impl SettledPlan {
         }
         let Ok(mut events) = state.events_since(self.seen) else { return false };
         let may_start = events.any(|event| match &event.what {
-            Change::Queued { place } => state
-                .jobs
-                .get(&place.task.job)
-                .is_some_and(|job| !self.knows(&job.value) || state.may_preempt(&job.value)),
+            Change::Queued { place } => state.jobs.get(&place.task.job).is_some_and(|job| {
+                !self.knows(&job.value) || state.may_preempt(&job.value) || state.tier(&job.value) > 0
+            }),
             // The planned start may have been that of the task that left the queue.
             Change::Dequeued { .. } => !self.barred.is_empty(),
             // An existing job was updated. A new time limit may let it start, or change when its resources become free.

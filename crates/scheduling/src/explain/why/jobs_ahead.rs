@@ -14,6 +14,7 @@ use crate::explain::reason::span;
 use crate::explain::start_estimate::{TaskForecast, is_wholly_before, may_compete};
 use crate::queue::fair_share::uses_less_now;
 use crate::queue::tenant_queue::{Carryover, has_lower_user_load, is_running_array, standing};
+use crate::queue::tiers::tier_of;
 
 /// Decides which jobs compete for a job's nodes. Those of another reservation don't, since reservations are exclusive.
 struct CompetitorFilter<'a> {
@@ -110,6 +111,7 @@ impl<'a> JobsAhead<'a> {
             _ if is_within(state, first) && !is_within(state, job) => "it uses less than it is guaranteed",
             _ if first.push().is_some() => "an operator put its job at the top of the queue",
             _ if carryover.is_promised(id) => "idle GPUs are already reserved for its job",
+            _ if tier_of(state, id) > state.tier(job) => "its job has a higher priority across tenants",
             Some((_, rival)) if uses_less_now(state, tenant, rival) => {
                 "its current usage is lower relative to its weight, which counts more than past usage"
             }
@@ -150,6 +152,7 @@ impl<'a> JobsAhead<'a> {
         let why = match () {
             () if first.push().is_some() => "an operator put it at the top of the queue",
             () if first.spec.priority > job.spec.priority => "its priority is higher",
+            () if state.tier(first) > state.tier(job).max(0) => "its priority class ranks across tenants",
             () if first.spec.nice() < job.spec.nice() => "its --nice is lower",
             () if is_late || state.meta.settings.planning.order == OrderBy::Fifo => return None,
             () if carryover.is_protected(id) => "idle GPUs are already reserved for it",

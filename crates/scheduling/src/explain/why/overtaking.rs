@@ -96,6 +96,9 @@ impl PendingJob<'_> {
         let tenants = state.tenants.get(&first.tenant).zip(state.tenants.get(&job.tenant));
         let is_smaller = first.spec.shape.gpu_milli() < self.shape.gpu_milli();
         let why = match tenants.filter(|_| is_fair && first.tenant != job.tenant) {
+            Some(_) if state.tier(first) > state.tier(job) => {
+                return ": it has a higher priority across tenants".to_owned();
+            }
             Some((theirs, own)) if uses_less_now(state, theirs, own) => "fair share favoured its tenant",
             None if first.spec.priority > job.spec.priority => return ": its priority is higher".to_owned(),
             None if first.spec.nice() < job.spec.nice() => return ": its --nice is lower".to_owned(),
