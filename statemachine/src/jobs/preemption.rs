@@ -1,14 +1,16 @@
 //! Preemption: which leases a task may preempt, how much work is lost, and which resources the task claims. `apply`
 //! enforces these rules and the planner follows them; the planner chooses the victims.
 //!
-//! There are three grounds:
+//! There are four grounds:
 //!
 //! - A higher priority ends a lower one if the classes of both allow it, also to get under a limit of its own tenant.
 //!   A user's own number counts only up to the value of the class ([`State::preemption_priority`]).
 //! - A tenant within its guarantee ends jobs of tenants that borrow.
 //! - A job whose turn it is ends jobs that have had theirs (`time_slicing`).
+//! - An owner of a node ends its guests' jobs to start there, whatever their guarantees (`nodes::ownership`). Guests
+//!   have no ground there, or the two would alternate.
 //!
-//! No tenant is taken below its guarantee, but from feature level 2 on another tenant's guarantee ends any job that
+//! Otherwise no tenant is taken below its guarantee, but from feature level 2 on another tenant's guarantee ends any job that
 //! borrows ([`Borrowed`]). Each attempt may run for a least time, and preemptions of one job are
 //! limited. A job may not end a job that recently preempted it, as far back as its attempts are remembered: otherwise
 //! the two could preempt each other in turn when the other's tenant borrows.
@@ -21,6 +23,7 @@ use super::time_slicing::gpu_milli_of;
 use crate::command::{Code, PlacementPart, Rejection, TaskPlacement, decided, stale};
 use crate::id::*;
 use crate::nodes::fit::{self, cores_of};
+use crate::nodes::ownership::Tenure;
 use crate::record::*;
 use crate::spec::{HostResources, Shape};
 use crate::state::{State, Timer, TimerKind};
@@ -80,6 +83,8 @@ pub enum Protection {
     MadeRoomForIt,
     /// Its tenant would fall below its guarantee.
     Guarantee,
+    /// It runs on a node on which the task is a guest.
+    OwnedNode,
 }
 
 /// Why a task may preempt a lease.
@@ -92,6 +97,8 @@ pub enum Ground {
     Turn,
     /// The lease's GPUs are idle; `jobs::idle` has the rules.
     Idle,
+    /// The task's tenant owns this node, on which the lease is a guest.
+    Owner(NodeId),
 }
 
 /// Which leases a task with a guarantee may preempt from other tenants with guarantees. `apply` accepts `Any`.
@@ -127,6 +134,8 @@ pub struct PreemptionRights<'a> {
     /// Which of the other leases borrow; computed on first use.
     borrowed: OnceCell<Borrowed>,
     reach: Reach,
+    /// Where the task is to start; empty = wherever it has the best right.
+    nodes: Vec<NodeId>,
 }
 
 impl State {
@@ -162,7 +171,7 @@ impl<'a> PreemptionRights<'a> {
             !asks.gpu_milli.is_empty() && asks.gpu_milli.iter().all(fits)
         };
         let guarantors: Vec<TenantId> = state.tenant_chain(job.tenant).filter(within).map(|(id, _)| id).collect();
-        if !by_class && !by_turn && guarantors.is_empty() {
+        if !by_class && !by_turn && guarantors.is_empty() && !state.owns_any_partition(job.tenant) {
             return None;
         }
         let chain = state.tenant_chain(job.tenant).map(|(id, _)| id).collect();
@@ -183,6 +192,7 @@ impl<'a> PreemptionRights<'a> {
             counted,
             borrowed,
             reach,
+            nodes: Vec::new(),
         };
         let victims = state.claims.iter().flat_map(|(_, claim)| &claim.victims);
         victims.for_each(|victim| rights.count(*victim));
@@ -203,6 +213,12 @@ impl<'a> PreemptionRights<'a> {
         self.reach = reach;
     }
 
+    /// Sets where the task is to start, since ownership holds only there. Without nodes, any will do.
+    pub fn set_nodes(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        self.nodes.clear();
+        self.nodes.extend(nodes);
+    }
+
     /// The ground on which the task may preempt this lease, in addition to the victims counted so far.
     pub fn against(&self, token: Token) -> Result<Ground, Protection> {
         self.against_within(token, self.reach)
@@ -212,6 +228,32 @@ impl<'a> PreemptionRights<'a> {
     /// any other needs a surplus that remains without them, or its tenant would lose a job that fits its guarantee.
     pub fn needs_no_surplus(&self, token: Token) -> bool {
         self.against_within(token, Reach::Borrowed).is_ok()
+    }
+
+    /// The node that the task's tenant takes back from this lease, if any. Fails if the task is a guest wherever it
+    /// would take the lease's place.
+    fn node_to_take_back(&self, lease: &Lease, job: &Job) -> Result<Option<NodeId>, Protection> {
+        let state = self.state;
+        if !state.has_owned_partitions() {
+            return Ok(None);
+        }
+        let held = || lease.parts.iter().map(|part| part.node);
+        let mut contested: Vec<NodeId> =
+            held().filter(|node| self.nodes.is_empty() || self.nodes.contains(node)).collect();
+        let own_tenure = |node: &NodeId| state.tenure(self.job.tenant, *node);
+        let is_taken_back =
+            |node: &NodeId| own_tenure(node) == Tenure::Owner && state.tenure(job.tenant, *node) == Tenure::Guest;
+        if let Some(node) = contested.iter().copied().find(is_taken_back) {
+            return Ok(Some(node));
+        }
+        // A lease that runs elsewhere ends only to free quota.
+        if contested.is_empty() {
+            contested.extend(held());
+        }
+        if contested.iter().all(|node| own_tenure(node) == Tenure::Guest) {
+            return Err(Protection::OwnedNode);
+        }
+        Ok(None)
     }
 
     fn against_within(&self, token: Token, reach: Reach) -> Result<Ground, Protection> {
@@ -226,20 +268,24 @@ impl<'a> PreemptionRights<'a> {
         let is_above = |id: TenantId| state.tenant_chain(job.tenant).any(|(other, _)| other == id);
         let reclaims_for = self.guarantors.first().copied();
         let mut by_class = self.by_class && state.is_preemptible(job) && state.preemption_priority(job) < self.priority;
-        if !by_turn && let Err(protection) = state.may_be_preempted(lease) {
+        let taken_back = self.node_to_take_back(lease, job)?;
+        if taken_back.is_some() {
+            state.may_be_reclaimed(lease)?;
+        } else if !by_turn && let Err(protection) = state.may_be_preempted(lease) {
             if reclaims_for.is_none_or(is_above) {
                 return Err(protection);
             }
             state.may_be_reclaimed(lease)?;
             by_class = false;
         }
-        let ground = match reclaims_for {
+        let ground = match (taken_back, reclaims_for) {
             // A successor may be broken.
             _ if job.service().is_some() && job.service() == self.job.service() => return Err(Protection::NoGround),
             _ if self.job.spec.servers().any(|server| server == lease.task.job) => return Err(Protection::NoGround),
+            (Some(node), _) => Ground::Owner(node),
             _ if by_turn => Ground::Turn,
             _ if by_class => Ground::Priority,
-            Some(tenant) if !is_above(tenant) => Ground::Reclaim,
+            (_, Some(tenant)) if !is_above(tenant) => Ground::Reclaim,
             _ => return Err(Protection::NoGround),
         };
         if self.made_room_for.contains(&lease.task.job) {
@@ -253,7 +299,7 @@ impl<'a> PreemptionRights<'a> {
             let left = tenant.used.milli_of(gpu_type).saturating_sub(leaving);
             reach != Reach::Borrowed && left >= guaranteed.saturating_add(count)
         };
-        if loses().all(keeps) {
+        if taken_back.is_some() || loses().all(keeps) {
             return Ok(ground);
         }
         let reclaims = self.takes_borrowed() && reclaims_for.is_some_and(|tenant| !is_above(tenant));
@@ -359,11 +405,14 @@ impl State {
         }
     }
 
-    /// Whether the job may preempt by its class, a guarantee or time slicing.
+    /// Whether the job may preempt by its class, a guarantee, time slicing or ownership.
     pub fn may_preempt(&self, job: &Job) -> bool {
         let guaranteed = |(_, tenant): (TenantId, &Tenant)| !tenant.policy.guaranteed.is_empty();
         self.meta.settings.planning.preemptions > 0
-            && (self.preempts_by_class(job) || self.tenant_chain(job.tenant).any(guaranteed) || self.takes_turns(job))
+            && (self.preempts_by_class(job)
+                || self.tenant_chain(job.tenant).any(guaranteed)
+                || self.takes_turns(job)
+                || self.owns_any_partition(job.tenant))
             && !self.has_idle_sibling(job)
     }
 
@@ -461,6 +510,7 @@ impl State {
                 format!("job {job}: neither its priority nor a guarantee nor a turn lets this task end it")
             }
             Protection::MadeRoomForIt => format!("job {job}: this task made room for it"),
+            Protection::OwnedNode => format!("job {job} runs on a node that another tenant owns"),
             Protection::Guarantee => format!("job {job}: its tenant would fall below what is guaranteed to it"),
         };
         Rejection::new(Code::VictimProtected, why)

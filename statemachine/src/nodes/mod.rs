@@ -7,6 +7,7 @@ pub mod gpu_memory;
 mod gpu_share;
 pub mod license;
 pub mod network_domain;
+pub mod ownership;
 pub mod partition_access;
 pub(crate) mod prerequisites;
 mod probation;

@@ -169,7 +169,7 @@ fn earliest_before(
         }
         *steps += 1;
         let Some(node) = plan_nodes.state.nodes.get(id) else { continue };
-        let usable = plan_nodes.is_open(*id) && shape.allows(&node.value);
+        let usable = plan_nodes.is_open(*id) && !plan_nodes.awaited_by_owners.contains(id) && shape.allows(&node.value);
         if let Some(domain) = domain_for(&node.value, shape).filter(|_| usable) {
             examine_node(plan_nodes, cache, query, (*id, &node.value, domain), &mut soonest, steps);
         }

@@ -6,6 +6,7 @@ pub(crate) mod gpu_availability;
 pub(crate) mod guarantee_headroom;
 pub(crate) mod guaranteed_demand;
 pub(crate) mod held_starts;
+mod owned_nodes;
 pub(crate) mod quota_headroom;
 mod requeued_jobs;
 pub(crate) mod reserve;

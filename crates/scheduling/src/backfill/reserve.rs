@@ -11,6 +11,7 @@ use statemachine::{JobId, State, TaskKey, TenantId, Token};
 use crate::backfill::earliest_start::{FutureStart, earliest};
 use crate::backfill::guarantee_headroom::{self, HeadJob, HeadroomCause};
 use crate::backfill::guaranteed_demand::{GuaranteedDemand, fits_guarantee};
+use crate::backfill::owned_nodes::nodes_awaited_by_owners;
 use crate::backfill::starvation::has_idle;
 use crate::explain::reason::is_permanent_limit;
 use crate::placement::allocations::{ENDLESS_MS, runs_indefinitely};
@@ -295,6 +296,8 @@ impl<'a> Cycle<'a> {
         let from_ms = self.blocking_head_job(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
         self.nodes.set_job(spec);
         self.nodes.set_earliest_start(from_ms);
+        self.nodes.awaited_by_owners =
+            if is_planned { nodes_awaited_by_owners(state, job.tenant) } else { Default::default() };
         let room_ms = self.nodes.room_ms(spec);
         let owed = self.owed.get_or_insert_with(|| GuaranteedDemand::new(state));
         owed.follow(&self.plan);

@@ -40,6 +40,8 @@ pub(crate) struct PlanNodes<'a> {
     pub(crate) optimistic: bool,
     /// Leases that count as ending at once, since the current job may preempt them.
     pub(crate) cleared: BTreeSet<Token>,
+    /// Nodes on which no start is planned for the current job.
+    pub(crate) awaited_by_owners: BTreeSet<NodeId>,
     /// If set, only the parts that it expects to end do so.
     pub(crate) turnover: Option<Turnover>,
     left: NodeMap<RemainingResources>,
@@ -82,6 +84,7 @@ impl<'a> PlanNodes<'a> {
             silent_nodes,
             optimistic: false,
             cleared: BTreeSet::new(),
+            awaited_by_owners: BTreeSet::new(),
             turnover: None,
             left: NodeMap::default(),
             touched: Vec::new(),

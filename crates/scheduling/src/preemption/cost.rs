@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use smallvec::{SmallVec, smallvec};
 use statemachine::State;
 use statemachine::jobs::preemption::PreemptionRights;
+use statemachine::nodes::ownership::Tenure;
 use statemachine::record::{Job, Lease};
 
 /// Jobs of a lower standing are preempted first.
@@ -14,6 +15,8 @@ struct Standing {
     /// How many guarantees cover both this job and the preempting task; 0 for a borrower. Such a job could reclaim GPUs
     /// as soon as it is requeued.
     guarantees: usize,
+    /// The job's tenant owns one of its nodes, so it too could preempt as soon as it is requeued.
+    is_owner: bool,
     priority: i32,
 }
 
@@ -33,21 +36,22 @@ pub(super) struct Cost(SmallVec<[(Standing, LostWork); 2]>);
 impl Cost {
     /// More than any set of leases costs.
     pub fn unbounded() -> Self {
-        Self(smallvec![(Standing { guarantees: usize::MAX, priority: 0 }, LostWork::default())])
+        Self(smallvec![(Standing { guarantees: usize::MAX, is_owner: true, priority: 0 }, LostWork::default())])
     }
 
     pub fn for_lease(state: &State, rights: &PreemptionRights<'_>, job: &Job, lease: &Lease) -> Self {
         if lease.verdict.is_some() {
             // It is ending anyway, and only has its grace period shortened.
-            let lowest = Standing { guarantees: 0, priority: i32::MIN };
+            let lowest = Standing { guarantees: 0, is_owner: false, priority: i32::MIN };
             return Self(smallvec![(lowest, LostWork { leases: 1, ..LostWork::default() })]);
         }
         let guarantees = if lease.amounts.gpu_milli.is_empty() { 0 } else { rights.guarantees_shared_with(job) };
         // A priority above that of the job's class is the user's own number, which must not shield the job.
         let priority = job.spec.priority.min(state.class_value(job));
+        let is_owner = lease.parts.iter().any(|part| state.tenure(job.tenant, part.node) == Tenure::Owner);
         let loss = state.loss(lease);
         let work = LostWork { gpu_ms: loss.gpu_ms, core_ms: loss.core_ms, leases: 1 };
-        Self(smallvec![(Standing { guarantees, priority }, work)])
+        Self(smallvec![(Standing { guarantees, is_owner, priority }, work)])
     }
 
     pub fn plus(mut self, other: &Self) -> Self {

@@ -89,6 +89,7 @@ impl<'a> Cycle<'a> {
         let ended =
             state.leases.iter().filter(|(token, lease)| has_ended(&lease.value) && !self.victims.contains(token));
         ended.for_each(|(token, _)| rights.count(*token));
+        rights.set_nodes(start.parts.iter().map(|part| part.node));
         let may_end = !victims.is_empty() && victims.iter().rev().all(|token| take(&mut rights, *token));
         may_end.then_some((start, victims))
     }

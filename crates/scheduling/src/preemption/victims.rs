@@ -53,8 +53,8 @@ pub(crate) struct PreemptibleLeases {
     by_node: BTreeMap<NodeId, Vec<Token>>,
     /// The lowest priority among the leases in preemptible classes.
     lowest: Option<i32>,
-    /// Some tenant has a guarantee, so other tenants may borrow.
-    guarantees: bool,
+    /// Some tenant has a guarantee or owns nodes, so a job of any class may have to give them back.
+    reclaims: bool,
     /// Some job has used its time slice.
     turns: bool,
     /// When the next lease becomes preemptible, after its minimum run time or its time slice.
@@ -67,15 +67,15 @@ pub(crate) struct PreemptibleLeases {
 
 impl PreemptibleLeases {
     pub(crate) fn new(state: &State, steps: &mut u64) -> Self {
-        let guarantees = has_guarantees(state);
-        let mut preemptible = Self { guarantees, ..Self::default() };
+        let reclaims = has_guarantees(state) || state.has_owned_partitions();
+        let mut preemptible = Self { reclaims, ..Self::default() };
         for (token, lease) in state.leases.iter() {
             *steps += 1;
             let lease = &lease.value;
             let Some(job) = state.jobs.get(&lease.task.job) else { continue };
             let by_class = state.is_preemptible(&job.value);
             let ends_soon = lease.verdict.is_some() && state.grace_cap_for(lease).is_none();
-            if ends_soon || !(by_class || preemptible.guarantees) {
+            if ends_soon || !(by_class || preemptible.reclaims) {
                 continue;
             }
             let (turn_ends_ms, makes_room) = (state.turn_ends_ms(lease), state.may_be_preempted(lease).is_ok());
@@ -84,10 +84,10 @@ impl PreemptibleLeases {
             let opens_ms = protected_until_ms.into_iter().chain(turn_ends_ms.filter(|_| !turn_ended));
             preemptible.next_ms = preemptible.next_ms.into_iter().chain(opens_ms).min();
             preemptible.turns |= turn_ended;
-            if !makes_room && guarantees {
+            if !makes_room && reclaims {
                 preemptible.next_ms = preemptible.next_ms.into_iter().chain(state.reclaimable_from_ms(lease)).min();
             }
-            let may_end = makes_room || turn_ended || (guarantees && state.may_be_reclaimed(lease).is_ok());
+            let may_end = makes_room || turn_ended || (reclaims && state.may_be_reclaimed(lease).is_ok());
             if !may_end {
                 continue;
             }
@@ -125,7 +125,7 @@ impl PreemptibleLeases {
     /// A cheap pre-check of whether the task could preempt any of these leases.
     fn may_have_victims(&self, by_class: bool, by_turn: bool, priority: i32) -> bool {
         let lower = by_class && self.lowest.is_some_and(|lowest| lowest < priority);
-        !self.all.is_empty() && (lower || self.guarantees || by_turn && self.turns)
+        !self.all.is_empty() && (lower || self.reclaims || by_turn && self.turns)
     }
 }
 
@@ -268,6 +268,7 @@ impl<'a> VictimSearch<'a, '_> {
     fn search_with_reach(&mut self, reach: Reach, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
         self.reach = reach;
         self.rights.set_reach(reach);
+        self.rights.set_nodes([]);
         self.spared.clear();
         if !self.may_end_any(steps) {
             return None;
@@ -275,16 +276,18 @@ impl<'a> VictimSearch<'a, '_> {
         for tries in 0..MAX_TRIES {
             let (nodes, mut victims) =
                 if self.shape.nodes == 1 { self.single_node(cache, steps) } else { self.gang(cache, steps) }?;
+            self.rights.set_nodes(nodes.iter().copied());
             if reach == Reach::Any {
                 victims.sort_compact(|token| !self.rights.needs_no_surplus(*token));
             }
-            let Some((protected, rights)) = self.first_protected(&victims) else {
+            let Some((protected, mut rights)) = self.first_protected(&victims) else {
                 return self.build_result(cache, (nodes, victims));
             };
             self.spared.insert(victims[protected]);
             if tries >= TRIES_THAT_SPARE_ONE {
                 // The tenant may have many more such leases than there are tries.
                 *steps += self.preemptible.all.len() as u64;
+                rights.set_nodes([]);
                 let others = self.preemptible.all.iter().filter(|token| !victims[..protected].contains(token));
                 self.spared.extend(others.filter(|token| rights.against(**token).is_err()));
             }

@@ -1,4 +1,4 @@
-//! A job's own partitions, and partitions that only some tenants may use.
+//! A job's own partitions, and partitions that only some tenants may use or that some own.
 
 use statemachine::command::{ApplySite, Code, SetTenant};
 use statemachine::record::Partition;
@@ -173,4 +173,80 @@ fn a_label_selects_no_partition() {
     let job = site.submitted(job);
     assert_eq!(site.state.jobs.get(&job).unwrap().value.spec.listed_partitions(), ["main"]);
     assert!(can_start(&site, job));
+}
+
+const HOUR: u64 = 3_600_000;
+
+fn set_owners(site: &mut Site, owners: &[&str]) -> Option<Code> {
+    set_partition(site, "all", "", &[]);
+    let owners = owners.iter().map(|name| (*name).to_owned()).collect();
+    let partition = Some(Partition { constraint: "owner=vision".parse().unwrap(), owners, ..Partition::default() });
+    refusal(site, Command::SetPartition { name: "bought".into(), partition })
+}
+
+#[test]
+fn an_owner_is_a_named_tenant_and_cannot_be_removed() {
+    let mut site = site();
+    assert_eq!(set_owners(&mut site, &["*"]), Some(Code::TenantUnknown));
+    assert_eq!(set_owners(&mut site, &["faces"]), None);
+    assert_eq!(refusal(&mut site, Command::RemoveTenant { name: "faces".into() }), Some(Code::Conflict));
+}
+
+#[test]
+fn the_tasks_of_an_owners_array_preempt_guests_only_on_its_nodes() {
+    let mut site = site();
+    for _ in 0..4 {
+        site.submit(gpus(4), 0, &[]);
+    }
+    site.start();
+    site.submit_array("faces", gpus(4), 4, 0);
+    assert_eq!(site.plan().preempts, []);
+    set_owners(&mut site, &["vision"]);
+    let preempts = site.plan().preempts;
+    assert_eq!(preempts.iter().map(|it| site.name(it.parts[0].node)).collect::<Vec<_>>(), ["owned", "owned"]);
+    for preempt in preempts {
+        assert_eq!(refusal(&mut site, Command::Preempt(preempt)), None);
+    }
+}
+
+#[test]
+fn apply_refuses_a_guests_preemption_on_an_owned_node() {
+    let mut site = site();
+    site.urgent_and_low();
+    site.out(*site.state.index.node_by_name.get("open").unwrap());
+    site.submit_of("low", "vision", gpus(8));
+    site.start();
+    site.submit_of("high", "default", gpus(8));
+    let preempt = site.plan().preempts.remove(0);
+    set_owners(&mut site, &["vision"]);
+    assert_eq!(site.plan().preempts, []);
+    assert_eq!(refusal(&mut site, Command::Preempt(preempt)), Some(Code::VictimProtected));
+}
+
+#[test]
+fn apply_lets_an_owner_stop_a_guest_only_to_start_on_its_own_node() {
+    let mut site = site();
+    set_owners(&mut site, &["vision"]);
+    site.submit(on_nodes(2).gpus(8), 0, &[]);
+    site.start();
+    site.submit_for("vision", gpus(8), 0, &[]);
+    let preempt = site.plan().preempts.remove(0);
+    let mut elsewhere = preempt.clone();
+    elsewhere.parts[0].node = *site.state.index.node_by_name.get("open").unwrap();
+    elsewhere.parts[0].epoch = site.state.nodes.get(&elsewhere.parts[0].node).unwrap().value.epoch;
+    assert_eq!(refusal(&mut site, Command::Preempt(elsewhere)), Some(Code::VictimProtected));
+    assert_eq!(refusal(&mut site, Command::Preempt(preempt)), None);
+}
+
+#[test]
+fn an_owners_gpus_do_not_idle_for_a_guest_while_the_owner_waits() {
+    let mut site = site();
+    site.out(*site.state.index.node_by_name.get("open").unwrap());
+    set_owners(&mut site, &["vision"]);
+    site.submit_limited("vision", gpus(4), 0, &[], HOUR);
+    site.start();
+    let guest = site.submit_limited("default", gpus(8), 0, &[], HOUR);
+    assert_eq!(site.plan().planned_starts[0].task.job, guest);
+    let owner = site.submit_limited("vision", gpus(4), 0, &[], 5 * HOUR);
+    assert!(can_start(&site, owner));
 }

@@ -6,6 +6,7 @@ use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Preempt, Rejection, Reply, stale};
 use crate::id::Token;
 use crate::jobs::preemption::Ground;
+use crate::nodes::ownership::Tenure;
 use crate::record::{Amounts, IdleMode, IdleWarning, Lease};
 use crate::state::State;
 
@@ -29,6 +30,7 @@ fn new_warning(state: &State, lease: &Lease) -> Option<IdleWarning> {
 }
 
 pub(crate) fn check_rights(state: &State, preempt: &Preempt, _: &Amounts) -> Result<Vec<Ground>, Rejection> {
+    let tenant = state.jobs.get(&preempt.task.job).map(|job| job.value.tenant).unwrap_or_default();
     let check = |token: &Token| {
         let lease = &state.leases.get(token).ok_or_else(|| stale(*token))?.value;
         let reject = |why: &str| Err(Rejection::new(Code::VictimProtected, format!("job {} {why}", lease.task.job)));
@@ -43,6 +45,9 @@ pub(crate) fn check_rights(state: &State, preempt: &Preempt, _: &Amounts) -> Res
         }
         if state.is_server_of(*token, preempt.task) {
             return reject("is a server that the waiting job needs");
+        }
+        if lease.parts.iter().all(|part| state.tenure(tenant, part.node) == Tenure::Guest) {
+            return reject("runs on a node that another tenant owns");
         }
         Ok(Ground::Idle)
     };

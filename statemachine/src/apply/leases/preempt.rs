@@ -56,6 +56,9 @@ pub(crate) fn apply(
             format!("made room for job {}, of priority {priority} over {}", task.job, state.preemption_priority(victim))
         }
         Ground::Reclaim => format!("made room for job {}: tenant {tenant:?} takes what is guaranteed to it", task.job),
+        Ground::Owner(node) => {
+            format!("made room for job {}: tenant {tenant:?} owns node {}", task.job, state.node_name(node))
+        }
         Ground::Idle => format!("{RECLAIMED} for job {}", task.job),
         Ground::Turn => format!("made room for job {}, whose turn it is", task.job),
     };
@@ -152,6 +155,7 @@ pub(crate) fn check_rights(state: &State, preempt: &Preempt, amounts: &Amounts) 
         Rejection::new(Code::VictimProtected, detail)
     };
     let mut rights = PreemptionRights::new(state, preempt.task, amounts, &BTreeMap::new()).ok_or_else(no_ground)?;
+    rights.set_nodes(preempt.parts.iter().map(|part| part.node));
     let mut grounds = Vec::with_capacity(preempt.victims.len());
     for victim in &preempt.victims {
         grounds.push(rights.against(*victim).map_err(|why| state.refusal(*victim, why))?);

@@ -19,7 +19,7 @@ pub struct Partition {
     /// The tenants that may use it, with their descendants; empty = all. `nodes::partition_access` enforces this.
     #[serde(with = "Extension::<204>")]
     pub tenants: Vec<String>,
-    /// The tenants that own its nodes, with their descendants.
+    /// The tenants that own its nodes, with their descendants. See `nodes::ownership`.
     #[serde(with = "Extension::<262>")]
     pub owners: Vec<String>,
 }

@@ -210,6 +210,7 @@ impl<'a> PendingJob<'a> {
                 None => format!("is borrowing, but preempting it would take {tenant} below its guarantee"),
             },
             Protection::NoGround => format!("belongs to {tenant}, which shares the same guarantee"),
+            Protection::OwnedNode => "stays, since only the node's owners preempt there".to_owned(),
             Protection::MadeRoomForIt => "preempted this job earlier".to_owned(),
             Protection::Budget(made) => format!("has reached the limit of {made} preemptions"),
             Protection::LeastRun { until_ms } => {

@@ -172,6 +172,7 @@ pub fn why_after(
         assumes.extend(turn);
         assumes.extend(waiting.ends_none().filter(|_| holders.iter().any(|holder| !holder.waits)));
         assumes.extend(waiting.ends_then());
+        assumes.extend(waiting.ownership_notes());
         let room = "needs part of the guarantee: the tenant's later jobs start only if they leave enough for it";
         assumes.extend(forecast.behind.map(|first| format!("job {first} {room}")));
         assumes.extend(waiting.short_of_more(&reason));

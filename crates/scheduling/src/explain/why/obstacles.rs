@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use statemachine::auth::rbac::abbreviate_names;
 use statemachine::jobs::preemption::{PreemptionRights, Protection};
 use statemachine::nodes::fit::{self, NoFit};
+use statemachine::nodes::ownership::Tenure;
 use statemachine::record::{Alloc, Job, Node};
 use statemachine::{NodeId, Token};
 use vocabulary::text::{memory_available, memory_needed};
@@ -55,10 +56,31 @@ impl PendingJob<'_> {
         ))
     }
 
+    /// What ownership means for the job on the nodes that it may use.
+    pub fn ownership_notes(&self) -> Vec<String> {
+        let state = self.state;
+        let nodes_as = |tenure: Tenure| {
+            let owned = state.nodes.iter().filter(|(id, _)| state.tenure(self.job.tenant, **id) == tenure);
+            let usable = owned.map(|(_, node)| &node.value).filter(|node| self.shape.allows(node));
+            let names: Vec<&str> = usable.map(|node| node.name.as_str()).collect();
+            (!names.is_empty()).then(|| abbreviate_names(names.into_iter()))
+        };
+        let as_owner = nodes_as(Tenure::Owner).map(|nodes| {
+            format!("its tenant owns {nodes}: other tenants' jobs there are preempted once that makes enough room")
+        });
+        let as_guest = nodes_as(Tenure::Guest).map(|nodes| {
+            format!(
+                "other tenants own {nodes}: it preempts nothing there, and nothing there is reserved for it while \
+                 they have pending jobs"
+            )
+        });
+        as_owner.into_iter().chain(as_guest).collect()
+    }
+
     /// Explains why an urgent job preempts nothing despite its priority.
     pub fn ends_none(&self) -> Option<String> {
         let (state, job) = (self.state, self.job);
-        if !state.may_preempt(job) || !state.preempts_by_class(job) {
+        if !state.may_preempt(job) || !state.preempts_by_class(job) || state.owns_any_partition(job.tenant) {
             return None;
         }
         let running = state.leases.iter().filter_map(|(token, lease)| {

@@ -49,6 +49,7 @@ impl VictimSearch<'_, '_> {
         if self.fits(cache, node, &[]) {
             return (Cost::default() < *bound).then(|| VictimSet { node, victims: Vec::new(), cost: Cost::default() });
         }
+        self.rights.set_nodes([node]);
         let mut eligible = self.eligible_for(node, steps);
         if eligible.is_empty() {
             return None;
@@ -62,7 +63,7 @@ impl VictimSearch<'_, '_> {
         }
         // Under the other reaches each check could scan all leases, so `search_with_reach` checks only the result.
         let exceeds_surplus =
-            self.reach == Reach::Surplus && self.preemptible.guarantees && self.first_protected(&eligible).is_some();
+            self.reach == Reach::Surplus && self.preemptible.reclaims && self.first_protected(&eligible).is_some();
         let max_sets = match self.under_limits {
             Some(_) => (MAX_SETS_UNDER_LIMIT / self.nodes.state.nodes.len() as u32).min(MAX_VICTIM_SETS),
             None => MAX_VICTIM_SETS,
@@ -104,7 +105,7 @@ impl VictimSearch<'_, '_> {
         self.record_costs(&eligible);
         if self.limit_hit(node, &[]).is_some() {
             let under_limits = self.under_limits.take().unwrap_or_else(|| self.cheapest_under_limits(node, steps));
-            eligible.extend(under_limits.iter().filter(|token| !here.contains(token)));
+            eligible.extend(under_limits.iter().filter(|token| !here.contains(token) && self.may_end(**token)));
             self.under_limits = Some(under_limits);
         }
         let by_ms = latest_start_ms(state, self.spec, node);

@@ -9,6 +9,7 @@
 //! `PROPTEST_RNG_SEED` and `PROPTEST_CASES` vary the scenarios and their number.
 
 mod model;
+mod owners;
 mod play;
 mod priority_cap;
 mod properties;

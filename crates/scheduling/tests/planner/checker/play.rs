@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use scheduling::plan::{Cache, Limits, plan};
 use scheduling::topology::bandwidth::BandwidthCache;
 use statemachine::command::{Preempt, SetPolicy, SetPriority, SetTenant};
-use statemachine::record::{GpuShare, Lease, ShareSize};
+use statemachine::record::{GpuShare, Lease, Partition, ShareSize};
 use statemachine::spec::{HostResources, Shape};
 use statemachine::{Command, JobId, NodeId, Outcome};
 
@@ -44,6 +44,8 @@ pub struct Preemption {
     pub before: Cluster,
     pub job: Job,
     pub victims: Vec<usize>,
+    /// Where the job is to start.
+    pub nodes: Vec<usize>,
 }
 
 impl Episode {
@@ -100,6 +102,13 @@ impl Player {
                 ..SetTenant::default()
             });
         }
+        for owner in scenario.nodes.iter().filter_map(|node| node.owner) {
+            let constraint = format!("owner={owner}").parse().unwrap();
+            let partition = Some(Partition { constraint, owners: vec![owner.into()], ..Partition::default() });
+            player.apply(Command::SetPartition { name: owner.into(), partition });
+            let partition = Some(Partition { is_default: true, ..Partition::default() });
+            player.apply(Command::SetPartition { name: "all".into(), partition });
+        }
         for class in CLASSES {
             player.apply(Command::SetPriority(SetPriority {
                 name: class.name.into(),
@@ -133,7 +142,8 @@ impl Player {
             cores_by_numa: vec![node.cores as u16 / 2; 2],
             mem_mib: u64::from(node.mem_gib) << 10,
         };
-        let id = self.site.join(&format!("n{}", self.nodes.len()), model);
+        let labels = Vec::from_iter(node.owner.map(|owner| ("owner", owner)));
+        let id = self.site.join_with(&format!("n{}", self.nodes.len()), model, &labels);
         self.nodes.push((id, node));
         id
     }
@@ -193,7 +203,12 @@ impl Player {
             self.site.drain(*token);
             victims.push(victim);
         }
-        Preemption { before, job, victims }
+        let nodes = preempt.parts.iter().map(|part| self.position_of(part.node)).collect();
+        Preemption { before, job, victims, nodes }
+    }
+
+    fn position_of(&self, node: NodeId) -> usize {
+        self.nodes.iter().position(|(id, _)| *id == node).unwrap()
     }
 
     fn pending(&self) -> Vec<JobId> {
@@ -207,7 +222,7 @@ impl Player {
 
     fn running_job(&self, lease: &Lease) -> Job {
         let parts = lease.parts.iter().map(|part| Part {
-            node: self.nodes.iter().position(|(id, _)| *id == part.node).unwrap(),
+            node: self.position_of(part.node),
             slots: part.gpu_order.clone(),
             milli_per_slot: GpuShare::milli_or_full(part.share),
             cores: part.cores_by_numa.iter().copied().map(u32::from).sum(),

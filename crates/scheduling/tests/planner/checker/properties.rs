@@ -27,7 +27,7 @@ fn no_job_waits_while_it_fits(episode: &Episode) -> Result<(), String> {
 }
 
 fn no_victim_can_be_spared(episode: &Episode) -> Result<(), String> {
-    for Preemption { before, job, victims } in &episode.preemptions {
+    for Preemption { before, job, victims, .. } in &episode.preemptions {
         for spared in victims {
             let mut others = before.jobs(victims);
             others.retain(|victim| victim.id != *spared);
@@ -47,7 +47,7 @@ fn shared_guarantees(cluster: &Cluster, job: &Job, victim: &Job) -> usize {
 /// The allowed choices that would have spared this victim. Taking a tenant below its guarantee is a last resort, which
 /// does not serve to spare a borrower.
 fn choices_without<'a>(preemption: &'a Preemption, victim: &Job) -> Vec<Vec<&'a Job>> {
-    let Preemption { before, job, victims } = preemption;
+    let Preemption { before, job, victims, .. } = preemption;
     let must_keep_guarantees =
         shared_guarantees(before, job, victim) == 0 && before.keeps_guarantees(job, &before.jobs(victims));
     let mut choices = before.victim_sets(job);
@@ -57,7 +57,7 @@ fn choices_without<'a>(preemption: &'a Preemption, victim: &Job) -> Vec<Vec<&'a 
 }
 
 fn borrowers_and_lower_classes_stop_first(episode: &Episode) -> Result<(), String> {
-    for preemption @ Preemption { before, job, victims } in &episode.preemptions {
+    for preemption @ Preemption { before, job, victims, .. } in &episode.preemptions {
         let standing = |victim: &Job| (shared_guarantees(before, job, victim), victim.priority());
         // A gang takes its nodes one by one, so only its highest victim is sure to be the lowest possible.
         let stops_anyway = |other: &Job| job.request.nodes == 1 && victims.contains(&other.id);
@@ -104,7 +104,7 @@ fn a_job_starts_if_it_may_preempt_enough(episode: &Episode) -> Result<(), String
 }
 
 fn only_a_class_or_a_guarantee_stops_a_job(episode: &Episode) -> Result<(), String> {
-    for Preemption { before, job, victims } in &episode.preemptions {
+    for Preemption { before, job, victims, .. } in &episode.preemptions {
         if let Some(victim) = before.jobs(victims).iter().find(|victim| !before.has_ground(job, victim)) {
             return Err(format!("job {} has no right to stop {}", job.id, victim.id));
         }
@@ -114,7 +114,7 @@ fn only_a_class_or_a_guarantee_stops_a_job(episode: &Episode) -> Result<(), Stri
 
 /// A tenant falls below its guarantee only for another guarantee, and only by jobs that do not fit into the rest of it.
 fn no_guaranteed_job_stops_for_another_tenant(episode: &Episode) -> Result<(), String> {
-    for Preemption { before, job, victims } in &episode.preemptions {
+    for Preemption { before, job, victims, .. } in &episode.preemptions {
         let after = before.without(&before.jobs(victims));
         for victim in before.jobs(victims) {
             for (tenant, guaranteed_milli) in before.guarantees_against(job, victim) {

@@ -30,6 +30,8 @@ pub struct Node {
     pub gpus: u32,
     pub cores: u32,
     pub mem_gib: u32,
+    /// The tenant that owns it.
+    pub owner: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,8 +72,10 @@ pub struct Scenario {
 /// Every share of these nodes, and half of it, is a whole number of cores and GiB, so the model needs no rounding.
 fn node() -> impl Strategy<Value = Node> {
     let sizes = (select(&[2, 4, 4, 8][..]), select(&[8, 16][..]));
-    sizes.prop_map(|(gpus, cores_per_gpu)| Node { gpus, cores: gpus * cores_per_gpu, mem_gib: gpus * 16 })
+    sizes.prop_map(|(gpus, cores_per_gpu)| Node { gpus, cores: gpus * cores_per_gpu, mem_gib: gpus * 16, owner: None })
 }
+
+pub const OWNERS: [&str; 3] = ["lab", "vision", "physics"];
 
 fn tenants() -> impl Strategy<Value = Vec<Tenant>> {
     let tenant = |(name, parent)| {
@@ -102,4 +106,15 @@ pub fn scenario() -> impl Strategy<Value = Scenario> {
     let requests = prop_oneof![3 => requests(MIXED), 4 => requests(WHOLE_GPUS), 1 => requests(MOSTLY_SHARES)];
     (prop::collection::vec(node(), 1..=3), tenants(), requests, node())
         .prop_map(|(nodes, tenants, requests, spare_node)| Scenario { nodes, tenants, requests, spare_node })
+}
+
+/// A scenario in which most nodes have an owner.
+pub fn scenario_with_owners() -> impl Strategy<Value = Scenario> {
+    let owners = prop::collection::vec(weighted(0.7, select(&OWNERS[..])), 3);
+    (scenario(), owners).prop_map(|(mut scenario, owners)| {
+        for (node, owner) in scenario.nodes.iter_mut().zip(owners) {
+            node.owner = owner;
+        }
+        scenario
+    })
 }
