@@ -73,6 +73,8 @@ fn a_change_of_one_setting_leaves_the_others() {
         ("priority set urgent --preemptible=false", "/priorities/urgent/preemptible"),
         ("priority set urgent --tenants=*", "/priorities/urgent/tenants"),
         ("priority set urgent --preempts=false", "/priorities/urgent/preempts"),
+        ("priority set urgent --across-tenants=false", "/priorities/urgent/across-tenants"),
+        ("partition set short --owners=", "/partitions/short/owners"),
         ("partition set short --max-limit=2h", "/partitions/short/max-limit"),
         ("partition set short --default-limit=none", "/partitions/short/default-limit"),
         ("partition set short --default=false", "/partitions/short/default"),

@@ -50,6 +50,11 @@ fn class(preempts: bool, tenants: &[&str]) -> Command {
     Command::SetPriority(SetPriority { tenants: names(tenants), ..class })
 }
 
+fn tier(value: i32, tenants: &[&str]) -> Command {
+    let class = SetPriority { name: "c".into(), create: true, value, across_tenants: true, ..SetPriority::default() };
+    Command::SetPriority(SetPriority { tenants: names(tenants), ..class })
+}
+
 fn reservation(tenants: &[&str], users: &[&str]) -> Command {
     let window = CreateReservation { name: "r".into(), duration_ms: 3_600_000, ..CreateReservation::default() };
     Command::CreateReservation(Box::new(CreateReservation { tenants: names(tenants), users: names(users), ..window }))
@@ -97,6 +102,9 @@ fn an_omitted_list_admits_nobody_and_a_star_everyone() {
         (class(true, &["default"]), classy.clone(), &all),
         (class(true, &["*"]), classy.clone(), &all),
         (class(false, &[]), classy.clone(), &all),
+        (tier(9, &[]), classy.clone(), ""),
+        (tier(9, &["*"]), classy.clone(), &all),
+        (tier(-9, &[]), classy.clone(), &all),
         (reservation(&[], &[]), reserving.clone(), ""),
         (reservation(&["lab"], &["cy"]), reserving.clone(), "cy"),
         (reservation(&["*"], &[]), reserving.clone(), &all),

@@ -191,11 +191,14 @@ impl<'a> Order<'a> {
         let state = self.state;
         let mut early: VecDeque<QueueKey> = pushed_tasks(state, tenant).collect();
         let mut aged = aged_tasks(state, tenant, could_run);
+        if self.has_tiers {
+            // An aged task in a tier is first in its own lane.
+            aged.retain(|key| tier_of(state, key.task.job) <= 0);
+        }
         if is_tier_waiting {
             let mut promised = self.carryover.promised_tasks(state, tenant);
             promised.retain(|key| !early.contains(key));
-            // An aged task in a tier is first in its own lane.
-            aged.retain(|key| !promised.contains(key) && tier_of(state, key.task.job) <= 0);
+            aged.retain(|key| !promised.contains(key));
             early.extend(promised);
         }
         early.extend(aged);
