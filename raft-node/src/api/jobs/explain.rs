@@ -252,6 +252,8 @@ fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) ->
         let has_guarantees = state.tenants.iter().any(|(_, tenant)| !tenant.policy.guaranteed.is_empty());
         let chosen = match last.preemptor {
             Some(_) if reclaimed.is_some() => "",
+            // An owner goes by where its guests run.
+            Some(_) if state.has_owned_partitions() => "",
             Some(_) if has_guarantees => {
                 "; Ares first preempts jobs that run above their tenant's guarantee, starting with those that \
                  lose the least work"

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use statemachine::nodes::fit;
+use statemachine::nodes::ownership::Tenure;
 use statemachine::record::{Job, Lease, NodeAdmin};
 use statemachine::settings::OrderBy;
 use statemachine::tenants::borrowing::Borrowed;
@@ -88,6 +89,13 @@ impl PendingJob<'_> {
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
         if let Some(kept_for) = self.forecast.behind.filter(|_| first.tenant != job.tenant) {
             return format!(": only this tenant's jobs wait behind job {kept_for}");
+        }
+        let is_its_own = |node: &NodeId| {
+            state.tenure(first.tenant, *node) == Tenure::Owner && state.tenure(job.tenant, *node) == Tenure::Guest
+        };
+        let parts = state.leases.get(&token).into_iter().flat_map(|lease| &lease.value.parts);
+        if let Some(node) = parts.map(|part| part.node).find(is_its_own) {
+            return format!(", probably since its tenant owns {}", state.node_name(node));
         }
         let guarantor = borrowed.guarantor(state, token, job.tenant).filter(|_| is_fair);
         if let Some(tenant) = guarantor {
