@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use statemachine::command::{self, PlacementPart, TaskPlacement};
+use statemachine::jobs::preemption::mask_of;
 use statemachine::state::{SchedulingClass, UserLoads, Waiter};
-use statemachine::{JobId, State, TaskKey, Token};
+use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use crate::backfill::held_starts::RecordedStart;
 use crate::compact::CompactCollect;
@@ -84,9 +85,18 @@ impl Plan {
         if self.planned_starts.is_empty() && self.firsts.is_empty() && self.overtaken.is_empty() {
             return Arc::default();
         }
+        // These GPUs are free in `state`, but will not idle.
+        let mut taken: BTreeMap<NodeId, u128> = BTreeMap::new();
+        for part in self.places.iter().flat_map(|place| &place.parts).filter(|part| part.share.is_none()) {
+            *taken.entry(part.node).or_default() |= mask_of(part);
+        }
+        let left_idle = |part: &PlacementPart| {
+            let taken = taken.get(&part.node).map_or(0, |taken| taken & mask_of(part));
+            idle_gpus(state, part).saturating_sub(taken.count_ones() as usize)
+        };
         let is_protected = |start: &&PlannedStart| {
             let needed: usize = start.parts.iter().map(|part| part.gpu_order.len()).sum();
-            let idle: usize = start.parts.iter().map(|part| idle_gpus(state, part)).sum();
+            let idle: usize = start.parts.iter().map(left_idle).sum();
             let has_several = start.parts.iter().any(|part| part.gpu_order.len() > 1);
             let is_known_multi_gpu = has_several && start.known_start_ms().is_some();
             if is_known_multi_gpu { idle > 0 } else { needed > 0 && idle * 5 >= needed * 4 }

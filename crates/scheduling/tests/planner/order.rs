@@ -288,6 +288,8 @@ fn within_a_tenant_jobs_are_ordered_by_wait_over_estimated_run_time() {
     let plan = site.plan();
     assert_eq!(plan.places[0].task.job, quick[0]);
     assert_eq!(plan.planned_starts[0].task.job, slow, "the other user then holds more GPUs");
+    assert_eq!(plan.carryover(&site.state).kept_for().protected, [], "no GPU idles for it");
+    assert_eq!(site.reason(slow).code(), site.reason(fresh).code());
     policy(&mut site, OrderBy::Fifo, 0);
     assert_eq!(order_of(&site), [&[slow, fresh][..], &quick, &[below]].concat(), "fifo learns nothing");
 }
