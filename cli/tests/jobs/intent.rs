@@ -181,7 +181,7 @@ const KEYS: &[(&str, &str, &str)] = &[
     ("nodelist = ['gpus']", "--nodelist gpus", ""),
     ("nodes = 2", "--nodes 2", "--wait-for-nodes"),
     ("open-mode = 'append'", "--open-mode append", "--stdout out"),
-    ("partition = 'main'", "--partition main", ""),
+    ("partition = 'other'", "--partition other", ""),
     ("persist = true", "--persist", "--upload=."),
     ("priority = -1", "--priority -1", ""),
     ("priority-class = 'low'", "--priority-class low", ""),
@@ -251,6 +251,8 @@ fn every_key_of_a_project_does_what_its_flag_does() {
     for line in [
         "tenant create lab",
         "license set fpga 4",
+        "partition set main --default",
+        "partition set other",
         "priority create low --value -5",
         "reservation create demo --nodes gpus --start now+1h --duration 1h",
     ] {

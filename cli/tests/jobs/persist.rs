@@ -385,7 +385,7 @@ fn every_change_of_work_is_refused_for_every_kind_of_saved_state() {
         &["--", "true"],
         &["--env=LR=2"],
         &["--env=NEW=1"],
-        &["--image=r.example/other"],
+        &["--image=r.example/other", "--wait-for-nodes"],
         &["--upload=project"],
         &["--persist=other"],
         &[&input],

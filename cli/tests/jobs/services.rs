@@ -128,9 +128,9 @@ fn the_previous_deployment_serves_cold_requests_if_the_new_one_is_broken() {
     assert_eq!((&service["state"], &service["deployment_failed"]), (&"READY".into(), &false.into()));
     assert_eq!(call()["job"], second);
 
-    deploy(&cluster, "chat", &["--gpus=9"], BACKEND);
+    deploy(&cluster, "chat", &["--gpus=9", "--wait-for-nodes"], BACKEND);
     assert_eq!((&show(&cluster, "chat")["deployment_failed"], &call()["job"]), (&true.into(), &second));
-    deploy(&cluster, "huge", &["--gpus=9"], BACKEND);
+    deploy(&cluster, "huge", &["--gpus=9", "--wait-for-nodes"], BACKEND);
     assert_eq!(show(&cluster, "huge")["state"], "FAILED");
     cluster.ares(&["why", "huge"]).ok().shows(&["generation 1 can never start"]);
     cluster.until("the alert's metric is set", |_| page("/metrics").contains("_failed{service=\"huge\"} 1"));

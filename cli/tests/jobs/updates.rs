@@ -139,7 +139,7 @@ fn options_of_a_submission(site: &Site) {
 fn nodes_and_tasks_of_a_batch_script(site: &Site) {
     let echo = "echo $SLURM_JOB_NUM_NODES $SLURM_NTASKS $SLURM_GPUS_ON_NODE $SLURM_JOB_ACCOUNT; srun echo task";
     site.script("tasks.sh", &format!("#SBATCH --begin=now+30days -N3 -n3 --gpus-per-task=1 -o tasks\n{echo}"));
-    let job = site.batch(&["tasks.sh"]);
+    let job = site.batch(&["--wait-for-nodes", "tasks.sh"]);
     let named = format!("JobId={job}");
     site.run(&["scontrol", "update", &named, "NumTasks=2"]).code(1);
     site.out(&["scontrol", "update", &named, "NumNodes=1", "NumTasks=2", "Account=LAB", "StartTime=now"]);

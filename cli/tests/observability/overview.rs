@@ -87,7 +87,7 @@ fn totals_count_arrays_gangs_and_shares() {
     slurm_filters_select(&site, "-w more", &[&gang, &share]);
     slurm_filters_select(&site, "-A vision", &[&gang, &over_limit]);
     slurm_filters_select(&site, "-p far", &[&share]);
-    slurm_filters_select(&site, "-p main -q normal -u ann,cy", &[&gang, &over_limit]);
+    slurm_filters_select(&site, "-p main -q normal -u ann,cy", &[&gang, &plain, &over_limit]);
     slurm_filters_select(&site, "-q low", &[&held]);
     slurm_filters_select(&site, "-L solver", &[&held]);
     replicas_send_only_matching_jobs(cluster, &held);

@@ -80,7 +80,7 @@ fn mig_slices_must_be_requested_by_type_and_each_rank_sees_its_own() {
     let seen = cluster.ares(&["logs", &whole]).ok().out;
     assert!(seen.matches("GPU-").count() == 2 && !seen.contains("MIG-"), "{seen}");
 
-    let three = cluster.submit(&["--nodes", "1", "--gpus-per-node", "3"], "true");
+    let three = cluster.submit(&["--nodes", "1", "--gpus-per-node", "3", "--wait-for-nodes"], "true");
     let shown = cluster.json(&["show", &three]);
     assert_eq!(shown["reason_code"], "NEVER", "no slice stands in for a GPU: {shown}");
     let refused = ["submit", "--gpus", "2", "--gpu-type", "a100-1g.5gb", "--", "true"];

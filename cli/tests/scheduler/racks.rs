@@ -25,7 +25,8 @@ fn a_gang_stays_in_one_rack_and_ranks_are_ordered_by_rack() {
     assert_ne!(racks[0], rack(&taken[0]));
     // The other node of r2 is the only one left.
     let two = ["--nodes", "2", "--gpus-per-node", "4", "--topology", "rack:require"];
-    let wider = cluster.submit(&["--nodes", "3", "--gpus-per-node", "8", "--topology", "rack:require"], "true");
+    let wider = cluster
+        .submit(&["--nodes", "3", "--gpus-per-node", "8", "--topology", "rack:require", "--wait-for-nodes"], "true");
     let waiting = cluster.json(&["show", &wider]);
     assert_eq!((&waiting["topology"], &waiting["reason_code"]), (&"rack:require".into(), &"NEVER".into()), "{waiting}");
     cluster.ares(&["cancel", &wider]).ok();
