@@ -182,6 +182,7 @@ fn submission(number: u64) -> Cmd {
         hold: false,
         priority_class: String::new(),
         request_digest: None,
+        job_defaults: Vec::new(),
     };
     Cmd { request: None, actor: format!("user-{}", number % USERS), body: Command::SubmitJob(Box::new(submit)) }
 }

@@ -3,7 +3,7 @@
 //! The leader puts clients' commands into entries of the Raft log ([`command::Entry`]). Each replica applies them in
 //! log order with [`State::apply`] and so reaches the same [`State`]: `record` holds its records, `apply` has one file
 //! per command, `keyspace` shows it as etcd-like keys, and `storage` keeps it on disk. Rules that several commands or
-//! the planner share are in `jobs`, `nodes`, `tenants`, `auth` and `federation`.
+//! the planner share are in `jobs`, `nodes`, `tenants`, `rules`, `auth` and `federation`.
 //!
 //! Only `storage` does I/O. Time and randomness come with each entry, never from the replica itself.
 
@@ -25,6 +25,7 @@ pub mod keyspace;
 pub mod nodes;
 pub mod record;
 mod replay;
+pub mod rules;
 pub mod services;
 pub mod settings;
 pub mod state;

@@ -16,6 +16,7 @@ pub mod members;
 pub mod pending;
 pub mod release;
 pub mod removal;
+pub mod rules;
 pub mod site;
 mod state;
 pub mod text;

@@ -5,5 +5,6 @@ pub const DEFAULTS: &str = "defaults";
 pub const TENANTS: &str = "tenants";
 pub const PRIORITIES: &str = "priorities";
 pub const PARTITIONS: &str = "partitions";
+pub const RULES: &str = "rules";
 pub const LICENSES: &str = "licenses";
 pub const ROLES: &str = "roles";

@@ -50,6 +50,7 @@ pub fn submission(number: u64, body: Body) -> Cmd {
         hold: false,
         priority_class: String::new(),
         request_digest: None,
+        job_defaults: Vec::new(),
     };
     Cmd {
         request: Some(request_id(number)),

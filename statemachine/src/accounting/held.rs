@@ -14,9 +14,19 @@ use crate::state::State;
 use crate::state::violation::{Violation, must};
 
 impl Lease {
-    /// The GPU time held within this range of real time, of one GPU type or of all.
+    /// The GPU time charged within this range of real time, of one GPU type or of all. It includes blocked GPUs.
     pub fn gpu_ms(&self, times: Range<u64>, gpu_type: Option<GpuTypeId>) -> u64 {
-        let milli = |amounts: &Amounts| gpu_type.map_or_else(|| amounts.all_milli(), |id| amounts.milli_of(id).into());
+        self.in_gpu_ms(times, |amounts| {
+            gpu_type.map_or_else(|| amounts.charged_milli(), |id| amounts.charged_milli_of(id))
+        })
+    }
+
+    /// Like `gpu_ms`, but of the attempt's own GPUs alone.
+    pub(super) fn own_gpu_ms(&self, times: Range<u64>, gpu_type: Option<GpuTypeId>) -> u64 {
+        self.in_gpu_ms(times, |amounts| gpu_type.map_or_else(|| amounts.all_milli(), |id| amounts.milli_of(id).into()))
+    }
+
+    fn in_gpu_ms(&self, times: Range<u64>, milli: impl Fn(&Amounts) -> u64) -> u64 {
         (self.integrate(times, milli) / u128::from(MILLI_PER_GPU)).try_into().unwrap_or(u64::MAX)
     }
 
@@ -94,13 +104,17 @@ impl State {
             gpu_milli.extend((taken > 0).then_some((*id, taken)));
             left -= taken;
         }
-        Amounts { gpu_milli, ..present }
+        let mut blocked_milli = BTreeMap::new();
+        for (id, milli) in &present.blocked_milli {
+            blocked_milli.extend(held.blocked_milli.get(id).map(|left| (*id, *left.min(milli))));
+        }
+        Amounts { gpu_milli, blocked_milli, ..present }
     }
 
     /// Adds a closing attempt to its job's history, after its row was written.
     pub(crate) fn record_gpu_time(&mut self, lease: &Lease) {
         let gpu_milli = lease.amounts.all_milli();
-        if self.meta.level < 4 || gpu_milli == 0 {
+        if self.meta.level < 4 || lease.amounts.charged_milli() == 0 {
             return;
         }
         let held_ms = self.held_gpu_ms(lease);

@@ -64,13 +64,13 @@ impl State {
     pub(crate) fn count_attempt(&mut self, tenant: TenantId, lease: &Lease, recorded: &Lease, verdict: VerdictKind) {
         let refunds = self.meta.level >= 4;
         let course = self.course(if refunds { lease } else { recorded }, Some(verdict));
-        let of_type = |id: &GpuTypeId| {
-            let spent = course.spent(&course.whole(), Some(*id));
-            let held_ms = recorded.gpu_ms(0..self.meta.real_ms(), Some(*id));
+        let of_type = |id: GpuTypeId| {
+            let spent = course.spent(&course.whole(), Some(id));
+            let held_ms = recorded.gpu_ms(0..self.meta.real_ms(), Some(id));
             let refund_ms = held_ms.saturating_sub(spent.held_ms);
-            (self.gpu_type_name(*id).to_owned(), ResourceTime { held_ms, ..spent }, refund_ms)
+            (self.gpu_type_name(id).to_owned(), ResourceTime { held_ms, ..spent }, refund_ms)
         };
-        let by_type: Vec<(String, ResourceTime, u64)> = lease.amounts.gpu_milli.keys().map(of_type).collect();
+        let by_type: Vec<(String, ResourceTime, u64)> = lease.amounts.charged_types().map(of_type).collect();
         self.count(tenant, |totals| {
             let attempts = totals.attempts.entry(verdict).or_default();
             *attempts = attempts.saturating_add(1);
@@ -98,9 +98,9 @@ impl State {
         let mut open: BTreeMap<(TenantId, GpuTypeId), u64> = BTreeMap::new();
         for (_, Versioned { value: lease, .. }) in self.leases.iter() {
             let Some(job) = self.jobs.get(&lease.task.job) else { continue };
-            for id in lease.amounts.gpu_milli.keys() {
-                let held_ms = lease.gpu_ms(0..real_ms, Some(*id));
-                let sum = open.entry((job.value.tenant, *id)).or_default();
+            for id in lease.amounts.charged_types() {
+                let held_ms = lease.gpu_ms(0..real_ms, Some(id));
+                let sum = open.entry((job.value.tenant, id)).or_default();
                 *sum = sum.saturating_add(held_ms);
             }
         }

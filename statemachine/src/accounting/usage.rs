@@ -56,13 +56,15 @@ impl AttemptTimes<'_> {
 
     /// The GPU time of all types within this range.
     pub(super) fn gpu_ms(&self, within: &Range<i64>) -> u64 {
-        self.lease.gpu_ms(self.overlap(&self.held, within), None)
+        self.lease.own_gpu_ms(self.overlap(&self.held, within), None)
     }
 
     /// What its GPUs of one type, or of all, used within this range.
     pub(super) fn spent(&self, within: &Range<i64>, gpu_type: Option<GpuTypeId>) -> ResourceTime {
         let of_gpus = |part: &Range<i64>| self.lease.gpu_ms(self.overlap(part, within), gpu_type);
-        let (held_ms, ran_ms) = (of_gpus(&self.held), of_gpus(&self.ran));
+        let held_ms = of_gpus(&self.held);
+        // Blocked GPUs are charged, and are never busy.
+        let ran_ms = self.lease.own_gpu_ms(self.overlap(&self.ran, within), gpu_type);
         let whole = u128::from(self.gpus.looks) * 100;
         let busy_ms = (u128::from(ran_ms) * u128::from(self.gpus.busy_sum)).checked_div(whole);
         ResourceTime {
@@ -132,9 +134,8 @@ impl State {
         outcome: Option<TaskOutcome>,
     ) -> Vec<(Account, ResourceTime)> {
         let Some(job) = self.jobs.get(&lease.task.job).map(|job| &job.value) else { return Vec::new() };
-        let gpus = &lease.amounts.gpu_milli;
-        let types = gpus.keys().map(|id| (self.gpu_type_name(*id), Some(*id)));
-        let types = types.chain(gpus.is_empty().then_some(("", None)));
+        let types = lease.amounts.charged_types().map(|id| (self.gpu_type_name(id), Some(id)));
+        let types = types.chain((lease.amounts.charged_milli() == 0).then_some(("", None)));
         let (first, last) = (day_of(course.held.start), day_of(course.held.end));
         let mut rows = Vec::new();
         for (nth, (name, gpu_type)) in types.enumerate() {

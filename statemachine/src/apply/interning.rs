@@ -23,14 +23,14 @@ pub(super) const GPU_TYPES_RESERVED_FOR_NODES: u16 = 1_024;
 pub(super) const MAX_GPU_TYPE_BYTES: usize = 64;
 
 /// Whether this is a valid name of a GPU type, tenant, priority or reservation.
-pub(super) fn is_slug(name: &str) -> bool {
+pub(crate) fn is_slug(name: &str) -> bool {
     (1..=MAX_GPU_TYPE_BYTES).contains(&name.len())
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-'))
 }
 
 /// The rule that the name of a tenant, priority class, partition or reservation breaks, if any. From level 3 on, sites
 /// can keep the names that they had in Slurm.
-pub(super) fn broken_name_rule(state: &State, name: &str) -> Option<&'static str> {
+pub(crate) fn broken_name_rule(state: &State, name: &str) -> Option<&'static str> {
     if state.meta.level < 3 {
         return (!is_slug(name)).then_some("1 to 64 of a-z 0-9 . _ -");
     }
@@ -51,7 +51,7 @@ impl State {
         id
     }
 
-    pub(crate) fn gpu_type(&self, name: &str) -> Option<GpuTypeId> {
+    pub fn gpu_type(&self, name: &str) -> Option<GpuTypeId> {
         self.index.gpu_type_by_name.get(name).copied()
     }
 
@@ -232,7 +232,7 @@ fn named_in_memory(state: &State, last: u32) -> Option<BTreeSet<NameKey>> {
     let amounts = amounts.chain(state.claims.iter().map(|(_, claim)| &claim.amounts));
     let tenants = || state.tenants.iter().map(|(_, tenant)| tenant);
     let amounts = amounts.chain(tenants().flat_map(|tenant| [&tenant.used, &tenant.used_at_change]));
-    let types = amounts.flat_map(|amounts| amounts.gpu_milli.keys());
+    let types = amounts.flat_map(|amounts| amounts.gpu_milli.keys().chain(amounts.blocked_milli.keys()));
     let types = types.chain(tenants().flat_map(|tenant| tenant.policy.guaranteed.keys()));
     let types = types.chain(tenants().flat_map(|tenant| tenant.policy.limit.by_type.keys()));
     let types = types.chain(state.nodes.iter().flat_map(|(_, node)| node.value.gpus.iter().map(|gpu| &gpu.gpu_type)));

@@ -7,7 +7,7 @@ mod auth;
 mod calendar;
 mod captures;
 mod checkpoints;
-mod cluster;
+pub(crate) mod cluster;
 mod deduplication;
 mod federation;
 pub(crate) mod interning;

@@ -4,6 +4,7 @@ use crate::command::{Code, Rejection, Reply};
 use crate::event::Change;
 use crate::id::{NodeId, RequestId, Revision, SessionId};
 use crate::record::StoredReply;
+use crate::rules::JobKind;
 use crate::state::State;
 
 /// The context of one command.
@@ -17,13 +18,24 @@ pub(crate) struct Ctx<'a> {
     pub next_job: u64,
     /// The submitted job is an instance of a service that is already deployed.
     pub starts_instance: bool,
+    /// Set if the submitted job is a service's or a partner's.
+    pub job_kind: Option<JobKind>,
     pub changes: Vec<Change>,
 }
 
 impl<'a> Ctx<'a> {
     pub(crate) fn new(state: &State, salt: u64, actor: &'a str, request: Option<RequestId>) -> Self {
         let rev = Revision(state.meta.rev.0.saturating_add(1));
-        Self { salt, actor, request, rev, next_job: state.meta.next_job, starts_instance: false, changes: Vec::new() }
+        Self {
+            salt,
+            actor,
+            request,
+            rev,
+            next_job: state.meta.next_job,
+            starts_instance: false,
+            job_kind: None,
+            changes: Vec::new(),
+        }
     }
 
     pub(crate) fn emit(&mut self, change: Change) {

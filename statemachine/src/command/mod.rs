@@ -859,6 +859,7 @@ codes! {
     RoleNeeded "ROLE_NEEDED";
     MachineRemoved "MACHINE_REMOVED";
     TenantDenied "TENANT_DENIED";
+    RuleRefused "RULE_REFUSED";
 }
 
 impl From<Federate> for Command {

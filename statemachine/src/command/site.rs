@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{SetPolicy, SetPriority, SetTenant};
-use crate::record::{JobDefaults, Partition, Role};
+use crate::encoding::extension::Extension;
+use crate::record::{JobDefaults, Partition, Role, Rule};
 
 /// A cluster's configuration. Each object is complete: an absent field has its default. `create` is ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +18,9 @@ pub struct Site {
     pub partitions: BTreeMap<String, Partition>,
     pub licenses: BTreeMap<String, u32>,
     pub roles: BTreeMap<String, Role>,
+    /// All rules, which replace the present ones; absent = those stay.
+    #[serde(with = "Extension::<275>")]
+    pub rules: Option<Vec<Rule>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

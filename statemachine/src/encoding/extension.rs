@@ -299,6 +299,12 @@ pub const FIELDS: &[Field] = &[
     Field { number: 270, of: "Planning", name: "cpu_job_share_ppm", level: 7 },
     Field { number: 271, of: "SetPolicy", name: "cpu_job_share_ppm", level: 7 },
     Field { number: 272, of: "Alloc", name: "cpu_jobs", level: 7 },
+    Field { number: 273, of: "JobExtras", name: "rules", level: 7 },
+    Field { number: 274, of: "Selector", name: "per_gpu", level: 7 },
+    Field { number: 275, of: "Site", name: "rules", level: 7 },
+    Field { number: 276, of: "SubmitJob", name: "job_defaults", level: 7 },
+    Field { number: 277, of: "Amounts", name: "blocked_milli", level: 7 },
+    Field { number: 278, of: "JobOptions", name: "wants_no_limit", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

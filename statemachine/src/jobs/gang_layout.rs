@@ -135,6 +135,13 @@ fn max_gang_nodes(shape: &Shape, settings: &Settings) -> u32 {
 }
 
 impl State {
+    /// An open shape (a number of GPUs on any number of nodes) is fixed to one node if a present node could hold
+    /// it or it can't be split. Otherwise it stays open, and each plan splits it.
+    pub(crate) fn nodes_for_good(&self, spec: &JobSpec) -> u16 {
+        let is_whole = || spec.shape.gpus_per_rank == 1 || self.fits_one_node(spec);
+        if spec.shape.is_open() && spec.doublings() == 0 && is_whole() { 1 } else { spec.shape.nodes }
+    }
+
     /// An open shape in its smallest size, split over the fewest present nodes. If it can't be split: as one
     /// node, which can never hold it. Any other shape is returned as it is.
     pub fn smallest_layout<'a>(&self, spec: &'a JobSpec) -> Cow<'a, Shape> {

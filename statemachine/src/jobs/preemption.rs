@@ -28,7 +28,6 @@ use crate::record::*;
 use crate::spec::{HostResources, Shape};
 use crate::state::{State, Timer, TimerKind};
 use crate::tenants::borrowing::Borrowed;
-use crate::tenants::quota::QuotaHit;
 
 /// How long after its grace, in ms, a lease with a verdict still counts as about to free its GPUs.
 const DRAIN_TIMEOUT_MS: u64 = 10_000;
@@ -328,66 +327,6 @@ impl<'a> PreemptionRights<'a> {
     }
 }
 
-/// The usage of the task's tenants once draining leases have closed and other tasks have used their claims. Preempting
-/// within a tenant therefore also frees quota.
-#[derive(Clone, Debug)]
-pub struct Headroom<'a> {
-    state: &'a State,
-    /// Use of the bounded tenants in the task's chain.
-    used: Vec<(TenantId, Amounts)>,
-}
-
-impl<'a> Headroom<'a> {
-    /// `planned` is what tenants, including those above them, get in addition to the state; `leaving` are leases that
-    /// end for other tasks.
-    pub fn new(
-        state: &'a State,
-        task: TaskKey,
-        planned: &BTreeMap<TenantId, Amounts>,
-        leaving: impl IntoIterator<Item = Token>,
-    ) -> Self {
-        let tenant = state.jobs.get(&task.job).map(|job| job.value.tenant).unwrap_or_default();
-        let bounded = state.tenant_chain(tenant).filter(|(_, tenant)| tenant.policy.is_bounded());
-        let used = bounded.map(|(id, tenant)| (id, tenant.used.clone())).collect();
-        let mut headroom = Self { state, used };
-        if !headroom.is_bounded() {
-            return headroom;
-        }
-        let draining = state.leases.iter().filter(|(_, lease)| state.is_draining(&lease.value));
-        let draining: Vec<Token> = draining.map(|(token, _)| *token).collect();
-        draining.into_iter().chain(leaving).collect::<BTreeSet<_>>().into_iter().for_each(|token| headroom.free(token));
-        let kept = state.kept_for_others(task);
-        for (id, used) in &mut headroom.used {
-            [planned.get(id), kept.get(id)].into_iter().flatten().for_each(|more| used.add(more));
-        }
-        headroom
-    }
-
-    /// Some tenant in the task's chain has a bound.
-    pub fn is_bounded(&self) -> bool {
-        !self.used.is_empty()
-    }
-
-    fn free(&mut self, token: Token) {
-        let Some(lease) = self.state.leases.get(&token) else { return };
-        let Some(job) = self.state.jobs.get(&lease.value.task.job) else { return };
-        for (id, _) in self.state.tenant_chain(job.value.tenant) {
-            if let Some((_, used)) = self.used.iter_mut().find(|(other, _)| *other == id) {
-                used.take(&lease.value.amounts);
-            }
-        }
-    }
-
-    /// The bound that `asks` would exceed once the leases in `leaving` are gone too.
-    pub fn hit(&self, asks: &Amounts, leaving: &[Token]) -> Option<QuotaHit> {
-        let mut after = Cow::Borrowed(self);
-        if self.is_bounded() && !leaving.is_empty() {
-            leaving.iter().for_each(|token| after.to_mut().free(*token));
-        }
-        after.used.iter().find_map(|(id, used)| self.state.tenants.get(id)?.hit(*id, used, asks))
-    }
-}
-
 impl State {
     /// What would be lost if the lease ended now.
     pub fn loss(&self, lease: &Lease) -> Loss {
@@ -436,7 +375,9 @@ impl State {
 
     /// The class may have got its powers, or been created anew, after it admitted the job.
     fn still_admits(&self, class: &Priority, job: &Job) -> bool {
-        !self.is_closed_by_default() || self.class_admits(class, Some(job.tenant))
+        !self.is_closed_by_default()
+            || self.class_admits(class, Some(job.tenant))
+            || class.tenants.is_empty() && self.has_class_from_rule(job)
     }
 
     /// Whether a job of higher priority may preempt this one.

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use vocabulary::enforcement::{DEFAULT_MEMORY, NOT_LIMITED};
 
-use crate::record::{Alloc, GpuHealth, GpuShare, MILLI_PER_GPU, Node, to_milli};
+use crate::record::{Alloc, Bounds, GpuHealth, GpuShare, MILLI_PER_GPU, Node, PerGpu, to_milli};
 use crate::spec::{HostResources, Shape};
 
 /// Memory in MiB of a rank that asks for none and uses no GPU.
@@ -45,6 +45,20 @@ pub struct FreeResources {
     pub mem_mib: u64,
     /// Thousandths of healthy GPUs.
     pub gpu_milli: u32,
+}
+
+impl Shape {
+    /// The range in which the site's rules keep unrequested cores and memory.
+    pub fn per_gpu(&self) -> PerGpu {
+        self.node_selector.as_ref().map(|selector| selector.per_gpu).unwrap_or_default()
+    }
+
+    pub(crate) fn set_per_gpu(&mut self, bounds: PerGpu) {
+        if bounds != self.per_gpu() {
+            self.node_selector.get_or_insert_default().per_gpu = bounds;
+            self.node_selector.take_if(|selector| selector.is_empty());
+        }
+    }
 }
 
 impl FreeResources {
@@ -105,14 +119,15 @@ impl NodeCapacity {
                 Some(_) => of_gpus.saturating_mul(self.milli_per_gpu(shape).into()) / u64::from(MILLI_PER_GPU),
             }
         };
+        let allowed = self.allowed_by_rules(shape);
         let cores = match (shape.cores_per_rank, gpus) {
             (0, 0) => ranks,
-            (0, _) => u32::try_from(portion(self.cores.into())).unwrap_or(u32::MAX).max(1),
+            (0, _) => u32::try_from(allowed.cores.nearest_to(portion(self.cores.into()))).unwrap_or(u32::MAX).max(1),
             (each, _) => u32::from(each).saturating_mul(ranks),
         };
         let mem_mib = match (shape.mem_mib_per_rank, gpus) {
             (0, 0) => DEFAULT_MEM_MIB.saturating_mul(u64::from(ranks)),
-            (0, _) => portion(self.mem_mib),
+            (0, _) => allowed.mem_mib.nearest_to(portion(self.mem_mib)),
             (each, _) => each.saturating_mul(u64::from(ranks)),
         };
         (cores, mem_mib)
@@ -124,14 +139,29 @@ impl NodeCapacity {
             return (cores, mem_mib);
         }
         let has_gpus = shape.gpus_per_rank > 0;
+        let allowed = self.allowed_by_rules(shape);
         let cores = match shape.host {
             // Every lease holds a core, so a job that holds all of them has the node to itself.
             HostResources::Whole => cores.max(self.cores),
-            _ if has_gpus && shape.cores_per_rank == 0 => cores.div_ceil(2),
+            _ if has_gpus && shape.cores_per_rank == 0 => {
+                cores.div_ceil(2).max(u32::try_from(allowed.cores.least).unwrap_or(u32::MAX))
+            }
             _ => cores,
         };
         let may_halve_memory = has_gpus && shape.mem_mib_per_rank == 0 && self.is_default_memory_soft;
-        (cores, if may_halve_memory { mem_mib.div_ceil(2) } else { mem_mib })
+        (cores, if may_halve_memory { mem_mib.div_ceil(2).max(allowed.mem_mib.least) } else { mem_mib })
+    }
+
+    /// The shape's bounds per GPU, for all its GPUs on such a node.
+    fn allowed_by_rules(&self, shape: &Shape) -> PerGpu {
+        let PerGpu { cores, mem_mib } = shape.per_gpu();
+        if cores == Bounds::ANY && mem_mib == Bounds::ANY {
+            return PerGpu::default();
+        }
+        let gpu_milli = u64::from(shape.gpus_per_node()) * u64::from(self.milli_per_gpu(shape));
+        let scale = |each: u64| each.saturating_mul(gpu_milli) / u64::from(MILLI_PER_GPU);
+        let for_part = |each: Bounds| Bounds { least: scale(each.least), most: scale(each.most) };
+        PerGpu { cores: for_part(cores), mem_mib: for_part(mem_mib) }
     }
 
     fn milli_per_gpu(&self, shape: &Shape) -> u32 {

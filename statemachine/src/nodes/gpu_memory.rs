@@ -11,6 +11,11 @@ use crate::record::{Gpu, Node};
 use crate::spec::{Shape, accepts};
 use crate::state::State;
 
+impl GpuTypeId {
+    /// Stands for a type that is not known, or not chosen yet.
+    pub const UNKNOWN: Self = Self(u16::MAX);
+}
+
 /// Splits `a100-80gb` into `a100` and 80.
 pub fn split_size(name: &str) -> Option<(&str, u16)> {
     let (base, size) = name.strip_suffix("gb")?.rsplit_once('-')?;
@@ -78,13 +83,23 @@ impl Shape {
 impl State {
     /// Stores requested type names in a shape. A name that a node has registered is taken literally.
     pub(crate) fn resolve_gpu_types(&mut self, shape: &mut Shape, names: &[String]) {
-        let resolve = |name: &String| match split_size(name) {
-            Some((base, gb)) if self.meta.level >= 3 && !self.is_registered_type(name) => {
-                (self.intern_gpu_type(base), Some(gb))
-            }
-            _ => (self.intern_gpu_type(name), None),
-        };
-        shape.set_gpu_types(&names.iter().map(resolve).collect::<Vec<_>>());
+        let wanted: Vec<_> = names.iter().map(|name| self.type_and_size(name)).collect();
+        let wanted: Vec<_> = wanted.into_iter().map(|(name, gb)| (self.intern_gpu_type(name), gb)).collect();
+        shape.set_gpu_types(&wanted);
+    }
+
+    /// Like `resolve_gpu_types`, but changes no state. An unknown name gets an ID that no GPU has.
+    pub(crate) fn look_up_gpu_types(&self, shape: &mut Shape, names: &[String]) {
+        let wanted = names.iter().map(|name| self.type_and_size(name));
+        let wanted: Vec<_> = wanted.map(|(name, gb)| (self.gpu_type(name).unwrap_or(GpuTypeId::UNKNOWN), gb)).collect();
+        shape.set_gpu_types(&wanted);
+    }
+
+    fn type_and_size<'n>(&self, name: &'n str) -> (&'n str, Option<u16>) {
+        match split_size(name) {
+            Some((base, gb)) if self.meta.level >= 3 && !self.is_registered_type(name) => (base, Some(gb)),
+            _ => (name, None),
+        }
     }
 
     fn is_registered_type(&self, name: &str) -> bool {

@@ -159,6 +159,7 @@ impl Selector {
             readiness: false,
             server_nodes: BTreeSet::new(),
             gpu_share: None,
+            per_gpu: Default::default(),
             partitions: PartitionAccess::default(),
             ..self.clone()
         }
@@ -379,6 +380,7 @@ mod tests {
             account: "ann".into(),
             devices: [("fpga".to_owned(), 2), ("tpu".to_owned(), 1)].into(),
             containers: true,
+            per_gpu: Default::default(),
             activity_reports: false,
             stated_progress: false,
             persist: false,

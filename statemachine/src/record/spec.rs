@@ -73,6 +73,9 @@ pub struct JobOptions {
     /// The leader accepts the job and its updates even if no present nodes could run it.
     #[serde(with = "Extension::<265>")]
     pub wait_for_nodes: bool,
+    /// Its user has asked for no time limit, so it gets only a maximum and no default.
+    #[serde(with = "Extension::<278>")]
+    pub wants_no_limit: bool,
 }
 
 /// When a silent attempt is ended. In a job, 0 stands for the site's default.
@@ -180,6 +183,18 @@ impl JobSpec {
         self.terms.as_ref().map_or("", |terms| terms.reservation.as_str())
     }
 
+    /// The job's priority class; empty = none.
+    pub fn class(&self) -> &str {
+        self.terms.as_ref().map_or("", |terms| terms.class.as_str())
+    }
+
+    pub fn set_class(&mut self, name: &str) {
+        if name != self.class() {
+            name.clone_into(&mut self.terms.get_or_insert_default().class);
+            self.terms.take_if(|terms| **terms == JobOptions::default());
+        }
+    }
+
     pub fn partitions(&self) -> &[String] {
         self.terms.as_ref().map_or(&[], |terms| &terms.partitions)
     }
@@ -187,6 +202,17 @@ impl JobSpec {
     pub fn set_partitions(&mut self, names: Vec<String>) {
         if names != self.partitions() {
             self.terms.get_or_insert_default().partitions = names;
+            self.terms.take_if(|terms| **terms == JobOptions::default());
+        }
+    }
+
+    pub fn wants_no_limit(&self) -> bool {
+        self.terms.as_ref().is_some_and(|terms| terms.wants_no_limit)
+    }
+
+    pub fn set_wants_no_limit(&mut self, wants: bool) {
+        if wants != self.wants_no_limit() {
+            self.terms.get_or_insert_default().wants_no_limit = wants;
             self.terms.take_if(|terms| **terms == JobOptions::default());
         }
     }

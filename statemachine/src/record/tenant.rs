@@ -58,13 +58,16 @@ pub struct Ceiling {
     pub mem_mib: Option<u64>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "StoredAmounts", into = "StoredAmounts")]
 pub struct Amounts {
     /// Thousandths of GPUs. Has no zeros.
     pub gpu_milli: BTreeMap<GpuTypeId, u32>,
     pub cores: u32,
     pub mem_mib: u64,
+    /// Further GPUs whose share of the cores or memory is taken. Caps, shares and budgets count them, but guarantees do
+    /// not, since preempting the holder would free none. Has no zeros.
+    pub blocked_milli: BTreeMap<GpuTypeId, u32>,
 }
 
 /// The released format counts whole GPUs.
@@ -76,23 +79,25 @@ struct StoredAmounts {
     /// Thousandths in addition to `gpus`.
     #[serde(with = "Extension::<127>")]
     fractions: BTreeMap<GpuTypeId, u32>,
+    #[serde(with = "Extension::<277>")]
+    blocked_milli: BTreeMap<GpuTypeId, u32>,
 }
 
 impl From<Amounts> for StoredAmounts {
-    fn from(Amounts { gpu_milli: mut gpus, cores, mem_mib }: Amounts) -> Self {
+    fn from(Amounts { gpu_milli: mut gpus, cores, mem_mib, blocked_milli }: Amounts) -> Self {
         let fractions =
             gpus.iter().map(|(id, milli)| (*id, milli % MILLI_PER_GPU)).filter(|(_, milli)| *milli > 0).collect();
         gpus.values_mut().for_each(|milli| *milli /= MILLI_PER_GPU);
-        Self { gpus, cores, mem_mib, fractions }
+        Self { gpus, cores, mem_mib, fractions, blocked_milli }
     }
 }
 
 impl From<StoredAmounts> for Amounts {
-    fn from(StoredAmounts { mut gpus, cores, mem_mib, fractions }: StoredAmounts) -> Self {
+    fn from(StoredAmounts { mut gpus, cores, mem_mib, fractions, blocked_milli }: StoredAmounts) -> Self {
         for (id, count) in &mut gpus {
             *count = to_milli(*count).saturating_add(fractions.get(id).copied().unwrap_or(0));
         }
-        Self { gpu_milli: gpus, cores, mem_mib }
+        Self { gpu_milli: gpus, cores, mem_mib, blocked_milli }
     }
 }
 
@@ -110,26 +115,48 @@ impl Amounts {
         self.gpu_milli.get(&gpu_type).copied().unwrap_or(0)
     }
 
+    /// The GPUs that are held or blocked.
+    pub fn charged_milli(&self) -> u64 {
+        self.all_milli() + self.blocked_milli.values().map(|count| u64::from(*count)).sum::<u64>()
+    }
+
+    pub fn charged_milli_of(&self, gpu_type: GpuTypeId) -> u64 {
+        u64::from(self.milli_of(gpu_type)) + u64::from(self.blocked_milli.get(&gpu_type).copied().unwrap_or(0))
+    }
+
+    pub fn charged_types(&self) -> impl Iterator<Item = GpuTypeId> {
+        let only_blocked = self.blocked_milli.keys().filter(|gpu_type| !self.gpu_milli.contains_key(gpu_type));
+        self.gpu_milli.keys().chain(only_blocked).copied()
+    }
+
     pub fn add(&mut self, other: &Amounts) {
-        for (gpu_type, count) in &other.gpu_milli {
-            let sum = self.gpu_milli.entry(*gpu_type).or_default();
-            *sum = sum.saturating_add(*count);
-        }
+        add_by_type(&mut self.gpu_milli, &other.gpu_milli);
+        add_by_type(&mut self.blocked_milli, &other.blocked_milli);
         self.cores = self.cores.saturating_add(other.cores);
         self.mem_mib = self.mem_mib.saturating_add(other.mem_mib);
     }
 
     pub fn take(&mut self, other: &Amounts) {
-        for (gpu_type, count) in &other.gpu_milli {
-            let left = self.milli_of(*gpu_type).saturating_sub(*count);
-            if left == 0 {
-                self.gpu_milli.remove(gpu_type);
-            } else {
-                self.gpu_milli.insert(*gpu_type, left);
-            }
-        }
+        take_by_type(&mut self.gpu_milli, &other.gpu_milli);
+        take_by_type(&mut self.blocked_milli, &other.blocked_milli);
         self.cores = self.cores.saturating_sub(other.cores);
         self.mem_mib = self.mem_mib.saturating_sub(other.mem_mib);
+    }
+}
+
+fn add_by_type(sums: &mut BTreeMap<GpuTypeId, u32>, more: &BTreeMap<GpuTypeId, u32>) {
+    for (gpu_type, count) in more {
+        let sum = sums.entry(*gpu_type).or_default();
+        *sum = sum.saturating_add(*count);
+    }
+}
+
+fn take_by_type(sums: &mut BTreeMap<GpuTypeId, u32>, less: &BTreeMap<GpuTypeId, u32>) {
+    for (gpu_type, count) in less {
+        match sums.get_mut(gpu_type) {
+            Some(sum) if *sum > *count => *sum -= *count,
+            _ => drop(sums.remove(gpu_type)),
+        }
     }
 }
 

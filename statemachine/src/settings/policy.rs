@@ -265,7 +265,8 @@ impl Planning {
             wrong.push(format!("preemptions is {}, the limit is {MAX_PREEMPTIONS}", self.preemptions));
         }
         if !CLAIM_TTL_RANGE_MS.contains(&self.claim_ms) {
-            let (least, most) = (CLAIM_TTL_RANGE_MS.start(), CLAIM_TTL_RANGE_MS.end());
+            let least = CLAIM_TTL_RANGE_MS.start();
+            let most = CLAIM_TTL_RANGE_MS.end();
             wrong.push(format!("claim_ms is {}, must be {least} to {most}", self.claim_ms));
         }
         if self.preempt_grace_ms > MAX_LIMIT_MS {
@@ -275,7 +276,8 @@ impl Planning {
             wrong.push(format!("turn_gpu_ms is {}, the limit is {MAX_TURN_GPU_MS}", self.turn_gpu_ms));
         }
         if !TURN_RUN_RANGE_MS.contains(&self.turn_run_ms) {
-            let (least, most) = (TURN_RUN_RANGE_MS.start(), TURN_RUN_RANGE_MS.end());
+            let least = TURN_RUN_RANGE_MS.start();
+            let most = TURN_RUN_RANGE_MS.end();
             wrong.push(format!("turn_run_ms is {}, must be {least} to {most}", self.turn_run_ms));
         }
         if let Some(ppm) = self.cpu_job_share_ppm
@@ -285,7 +287,8 @@ impl Planning {
         }
         let is_unlimited = self.lease_ms == UNLIMITED_LEASE_TTL_MS && level >= 3;
         if self.lease_ms != 0 && !is_unlimited && !LEASE_TTL_RANGE_MS.contains(&self.lease_ms) {
-            let (least, most) = (LEASE_TTL_RANGE_MS.start(), LEASE_TTL_RANGE_MS.end());
+            let least = LEASE_TTL_RANGE_MS.start();
+            let most = LEASE_TTL_RANGE_MS.end();
             wrong.push(format!("lease_ms is {}, must be {least} to {most}", self.lease_ms));
         }
         wrong

@@ -7,6 +7,7 @@ use crate::event::{Change, QueuePosition};
 use crate::id::*;
 use crate::jobs::view::{TaskView, task_view};
 use crate::record::*;
+use crate::rules::caps::CapKey;
 use crate::state::{
     Awaited, Calendar, CalendarKind, Index, PushedKey, QueueKey, SchedulingClass, SpilloverKey, State, Timer,
     TimerKind, UserLoad, Waiter,
@@ -16,7 +17,7 @@ use crate::state::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct IndexEntries {
     /// Set until the job has ended.
-    owner: Option<(TenantId, UserId)>,
+    owner: Option<CapKey>,
     queue: Option<Waiter>,
     pushed: Option<PushedKey>,
     waiting: Option<TaskKey>,
@@ -366,7 +367,7 @@ fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::setting
         standing.timer = Some(Timer { due_ms, what: TimerKind::Archive(id) });
         return standing;
     }
-    standing.owner = Some((job.tenant, job.user));
+    standing.owner = Some(job.cap_key());
     if job.holds.begin {
         standing.begin = Some(Calendar { due_wall_ms: job.not_before_wall_ms(), what: CalendarKind::Begin(id) });
     }
@@ -412,7 +413,7 @@ fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::setting
 }
 
 /// Adds or subtracts one; removes counts of zero.
-fn count(counts: &mut imbl::OrdMap<(TenantId, UserId), u32>, owner: (TenantId, UserId), more: bool) {
+pub(crate) fn count<K: Ord + Clone>(counts: &mut imbl::OrdMap<K, u32>, owner: K, more: bool) {
     match counts.get_mut(&owner) {
         Some(count) if more => *count = count.saturating_add(1),
         Some(count) if *count > 1 => *count -= 1,
@@ -437,6 +438,12 @@ impl Index {
             self.user_leases.remove(&(job.user, job.tenant, token));
         }
         self.count_licenses(token, job.spec.licenses(), begins);
+        self.count_capped_lease(job.cap_key(), &lease.amounts, begins);
+    }
+
+    fn count_live_job(&mut self, owner: CapKey, enters: bool) {
+        count(&mut self.live, (owner.tenant, owner.user), enters);
+        self.count_capped_job(owner, enters);
     }
 
     fn has_dependants(&self, parent: Awaited) -> bool {
@@ -463,8 +470,8 @@ impl Index {
             return;
         }
         if old.owner != new.owner {
-            old.owner.into_iter().for_each(|owner| count(&mut self.live, owner, false));
-            new.owner.into_iter().for_each(|owner| count(&mut self.live, owner, true));
+            old.owner.into_iter().for_each(|owner| self.count_live_job(owner, false));
+            new.owner.into_iter().for_each(|owner| self.count_live_job(owner, true));
         }
         self.move_federation_entries(old, new);
         if let Some(waiter) = old.queue {

@@ -444,7 +444,7 @@ impl State {
             must(tenant.used == should, "quota_holds", || {
                 format!("tenant {id} uses {:?}, its leases give {should:?}", tenant.used)
             })?;
-            let hit = tenant.over(*id);
+            let hit = self.exceeded_limit(*id, tenant);
             must(hit.is_none(), "quota_holds", || format!("tenant {id} was let over a bound: {hit:?}"))?;
             must(self.tenant_chain(*id).last().is_some_and(|(_, top)| top.parent.is_none()), "quota_holds", || {
                 format!("tenant {id} stands in a ring or too deep")

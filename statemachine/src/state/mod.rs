@@ -17,7 +17,9 @@ use crate::id::*;
 use crate::record::event::Event;
 use crate::record::jobs::runtime_history::RuntimeHistory;
 use crate::record::*;
+use crate::rules::caps::{CapAccount, Held};
 use crate::spec::After;
+pub(crate) use index::count;
 pub(crate) use scheduling_class::HOUR_MS;
 use scheduling_class::SchedulingClasses;
 pub use scheduling_class::{QueueKey, SchedulingClass, Waiter};
@@ -37,6 +39,8 @@ pub struct State {
     pub tenants: Table<TenantId, Tenant>,
     pub queues: Table<QueueId, Queue>,
     pub priorities: Table<String, Priority>,
+    /// By their positions in the order of their names.
+    pub rules: Table<u32, Rule>,
     pub claims: Table<TaskKey, Claim>,
     pub reservations: Table<ReservationId, Reservation>,
     pub runs: Table<UserId, RuntimeHistory>,
@@ -150,6 +154,10 @@ pub struct Index {
     pub user_loads: UserLoads,
     /// The open leases of each user, by tenant.
     pub user_leases: OrdSet<(UserId, TenantId, Token)>,
+    /// What open leases hold in the accounts of rules.
+    pub cap_usage: OrdMap<CapAccount, Held>,
+    /// The jobs in those accounts that have not ended.
+    pub cap_jobs: OrdMap<CapAccount, u32>,
     /// How many of each license a lease holds.
     pub licenses: OrdMap<(String, Token), u32>,
     /// Number of jobs of a user in a tenant that have not ended.
@@ -231,7 +239,10 @@ pub struct UserLoad {
 impl UserLoad {
     /// One attempt with these amounts.
     pub fn of(amounts: &Amounts) -> Self {
-        Self { jobs: 1, gpus: u32::try_from(amounts.all_gpus()).unwrap_or(u32::MAX).max(1) }
+        Self {
+            jobs: 1,
+            gpus: u32::try_from(amounts.charged_milli().div_ceil(MILLI_PER_GPU.into())).unwrap_or(u32::MAX).max(1),
+        }
     }
 
     pub fn plus(self, other: Self) -> Self {

@@ -17,7 +17,7 @@ macro_rules! all_shared {
 
 fn _fields_are_shared(state: State) {
     all_shared!(state:
-        meta jobs bodies tasks leases nodes allocs classes tenants queues priorities claims reservations runs
+        meta jobs bodies tasks leases nodes allocs classes tenants queues priorities rules claims reservations runs
         sessions locks user_keys requests ended buckets names last_use people access removed_machines audit spent
         waits totals gpu_time node_capacity partners guests uploads
         checkpoints services kept_service_names removals gpu_tokens index events event_bytes archived

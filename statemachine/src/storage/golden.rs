@@ -38,6 +38,7 @@ mod gpu_shares;
 mod host_resources;
 mod idle;
 mod pins;
+mod rules;
 mod samples;
 mod servers;
 mod services;
@@ -114,7 +115,9 @@ fn record_encodings_match_the_golden_file() {
     let job_defaults = crate::record::JobDefaults { flags: vec!["--nice=1".into()], spec: vec![208, 1, 1] };
     golden.record("meta.job_defaults", &Meta { level: 4, job_defaults, ..meta() });
     let Command::SubmitJob(submit) = commands().remove(0) else { panic!("the first sample is a submission") };
-    golden.record("submit_job.request_digest", &SubmitJob { request_digest: Some(1 << 127 | 1), ..*submit });
+    golden.record("submit_job.request_digest", &SubmitJob { request_digest: Some(1 << 127 | 1), ..*submit.clone() });
+    let job_defaults = vec![crate::record::DefaultValue::TimeLimitMs(300)];
+    golden.record("submit_job.job_defaults", &SubmitJob { job_defaults, ..*submit });
     let survivor = Node { fence_status: FenceStatus::Survived, ..node(NodeAdmin::Ready, KillStrength::Weak) };
     golden.record("node.fence_status", &versioned(survivor));
     let partners_without_history = ["berlin".to_owned()].into();
@@ -255,7 +258,7 @@ fn record_encodings_match_the_golden_file() {
     golden.record("alloc", &alloc());
     golden.record("class", &class());
     let parent = Some(TenantId(0));
-    let amounts = Amounts { gpu_milli: [(GpuTypeId(1), 300_000)].into(), cores: 4, mem_mib: 5 };
+    let amounts = Amounts { gpu_milli: [(GpuTypeId(1), 300_000)].into(), cores: 4, mem_mib: 5, ..Amounts::default() };
     let tenant = Tenant {
         name: "a".into(),
         parent,
@@ -383,6 +386,7 @@ fn record_encodings_match_the_golden_file() {
     pins::records(&mut golden);
     services::records(&mut golden);
     access_rules::records(&mut golden);
+    rules::records(&mut golden);
     idle::records(&mut golden);
     gpu_shares::records(&mut golden);
     host_resources::records(&mut golden);

@@ -153,4 +153,5 @@ tables! {
     Service services;
     Removal removals;
     KeptServiceName kept_service_names;
+    Rule rules;
 }

@@ -52,6 +52,14 @@ impl State {
         members::only_tenant_of(user, &self.tenants.get(&TenantId(0))?.policy.members, self.member_lists())
     }
 
+    /// The tenants that the user may submit to, or has jobs in.
+    pub fn tenants_of_user(&self, user: &str) -> Vec<TenantId> {
+        let id = self.index.user_by_name.get(user).copied();
+        let has_jobs = |tenant: TenantId| id.is_some_and(|id| self.index.live.contains_key(&(tenant, id)));
+        let may_submit = |tenant: TenantId| crate::apply::cluster::tenant::check_member(self, user, tenant).is_ok();
+        self.index.tenant_by_name.values().copied().filter(|tenant| may_submit(*tenant) || has_jobs(*tenant)).collect()
+    }
+
     /// The name of an entry in the list of a class or a reservation.
     pub fn listed_tenant_name(&self, id: TenantId) -> Option<&str> {
         if id == TenantId::ALL {

@@ -230,7 +230,7 @@ impl State {
 
         let month_start_ms = self.real_of(days.since_ms());
         for lease in self.leases.iter().map(|(_, lease)| &lease.value) {
-            let gpu_milli = lease.amounts.all_milli();
+            let gpu_milli = lease.amounts.charged_milli();
             let Some(job) = self.jobs.get(&lease.task.job).filter(|_| gpu_milli > 0) else { continue };
             let ended_ms = self.ended_ms(lease);
             let limit_ms = job.value.spec.counted_ms(self.meta.level);
@@ -259,7 +259,12 @@ impl State {
 
         for (task, claim) in self.claims.iter() {
             if let Some(job) = self.jobs.get(&task.job).map(|job| &job.value) {
-                charge(job.tenant, 0, gpu_ms(job.spec.counted_ms(self.meta.level), claim.amounts.all_milli()), false);
+                charge(
+                    job.tenant,
+                    0,
+                    gpu_ms(job.spec.counted_ms(self.meta.level), claim.amounts.charged_milli()),
+                    false,
+                );
             }
         }
         balances
@@ -272,7 +277,8 @@ impl State {
 
     /// Rejects a longer time limit for a running attempt unless the additional time fits the balance.
     pub(crate) fn check_budget_for_limit(&self, job: &Job, lease: &Lease, limit_ms: u64) -> Result<(), Rejection> {
-        let (old_ms, gpu_milli) = (job.spec.limit_ms, lease.held().all_milli());
+        let old_ms = job.spec.limit_ms;
+        let gpu_milli = lease.held().charged_milli();
         if gpu_milli == 0 || old_ms == 0 || (1..=old_ms).contains(&limit_ms) {
             return Ok(());
         }

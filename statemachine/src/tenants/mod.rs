@@ -5,4 +5,3 @@ pub mod borrowing;
 pub mod budget;
 pub(crate) mod members_at_level_6;
 pub mod quota;
-pub mod user_limits;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::id::*;
 pub use crate::record::{Amounts, Ceiling, Policy, Tenant, Usage};
-use crate::record::{GpuShare, Lease, MILLI_PER_GPU, PartResources, to_milli};
+use crate::record::{GpuShare, Lease, MILLI_PER_GPU, Node, PartResources, to_milli};
 use crate::state::State;
 
 /// Default limit on one user's waiting jobs in a tenant: a tenth of the jobs that the cluster has room for.
@@ -33,7 +33,8 @@ impl Usage {
 
 /// Extends a measure of whole GPUs to fractions. Whole GPUs must round exactly as on replicas of earlier releases.
 fn gpu_use(used: &Amounts, of_whole: impl Fn(u64) -> u64) -> u64 {
-    let (milli, unit) = (used.all_milli(), u64::from(MILLI_PER_GPU));
+    let milli = used.charged_milli();
+    let unit = u64::from(MILLI_PER_GPU);
     of_whole(milli / unit).saturating_add(of_whole(milli % unit) / unit)
 }
 
@@ -71,57 +72,6 @@ pub(crate) fn decay(value: u64, steps: u64) -> u64 {
     left
 }
 
-/// The bound of a tenant that a grant would exceed. GPUs are in thousandths.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct QuotaHit {
-    pub tenant: TenantId,
-    pub what: Resource,
-    pub used: u64,
-    pub asks: u64,
-    pub limit: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Resource {
-    Gpus,
-    GpusOf(GpuTypeId),
-    Cores,
-    MemMib,
-    /// One user's GPUs within the tenant.
-    UserGpus(UserId),
-    /// One user's running jobs within the tenant.
-    UserJobs(UserId),
-}
-
-impl Resource {
-    /// The amount that stands for one GPU, core or MiB.
-    pub fn unit(self) -> u64 {
-        if self.is_gpu() { MILLI_PER_GPU.into() } else { 1 }
-    }
-
-    pub fn is_gpu(self) -> bool {
-        matches!(self, Self::Gpus | Self::GpusOf(_) | Self::UserGpus(_))
-    }
-
-    /// The user whose limit this is; `None` for a limit of the whole tenant.
-    pub fn user(self) -> Option<UserId> {
-        match self {
-            Self::UserGpus(user) | Self::UserJobs(user) => Some(user),
-            Self::Gpus | Self::GpusOf(_) | Self::Cores | Self::MemMib => None,
-        }
-    }
-}
-
-impl QuotaHit {
-    /// `used`, `asks` and `limit` for a message.
-    pub fn numbers(&self) -> [String; 3] {
-        let format = |amount: u64| if self.what.is_gpu() { crate::text::gpus(amount) } else { amount.to_string() };
-        // The size of a share by memory is unknown until it is placed.
-        let asks = if self.what.is_gpu() && self.asks == 1 { "a fraction".to_owned() } else { format(self.asks) };
-        [format(self.used), asks, format(self.limit)]
-    }
-}
-
 impl Tenant {
     /// The tenant's bound for one GPU type: its limit, and its guarantee if it may not borrow.
     pub fn limit_of(&self, gpu_type: GpuTypeId) -> Option<u32> {
@@ -132,55 +82,9 @@ impl Tenant {
             (own, false) => Some(own.map_or(guaranteed, |own| own.min(guaranteed))),
         }
     }
-
-    /// A bound that the tenant exceeds although its use has grown since the policy changed: some grant must have
-    /// exceeded it.
-    pub(crate) fn over(&self, id: TenantId) -> Option<QuotaHit> {
-        let grown = |now: u32, then: u32| if now > then { now } else { 0 };
-        let mut asks = Amounts {
-            gpu_milli: self
-                .used
-                .gpu_milli
-                .iter()
-                .map(|(id, now)| (*id, grown(*now, self.used_at_change.milli_of(*id))))
-                .collect(),
-            cores: grown(self.used.cores, self.used_at_change.cores),
-            mem_mib: if self.used.mem_mib > self.used_at_change.mem_mib { self.used.mem_mib } else { 0 },
-        };
-        if self.used.all_milli() <= self.used_at_change.all_milli() {
-            // Some GPUs may have been exchanged for another type: only bounds of single types count.
-            let bounded = |id: &GpuTypeId| self.limit_of(*id).is_some();
-            asks.gpu_milli.retain(|id, _| bounded(id) && self.policy.limit.gpus.is_none());
-        }
-        self.hit(id, &Amounts::default(), &asks)
-    }
-
-    /// The first bound that `used` and `asks` together would exceed.
-    pub fn hit(&self, id: TenantId, used: &Amounts, asks: &Amounts) -> Option<QuotaHit> {
-        let over = |what, used: u64, asks: u64, limit: Option<u64>| {
-            let limit = limit?;
-            (asks > 0 && used.saturating_add(asks) > limit).then_some(QuotaHit { tenant: id, what, used, asks, limit })
-        };
-        let limit = &self.policy.limit;
-        let in_milli = |gpus| u64::from(to_milli(gpus));
-        let of_type = asks.gpu_milli.iter().find_map(|(gpu_type, count)| {
-            let bound = self.limit_of(*gpu_type).map(in_milli);
-            over(Resource::GpusOf(*gpu_type), u64::from(used.milli_of(*gpu_type)), u64::from(*count), bound)
-        });
-        over(Resource::Gpus, used.all_milli(), asks.all_milli(), limit.gpus.map(in_milli))
-            .or(of_type)
-            .or_else(|| over(Resource::Cores, u64::from(used.cores), u64::from(asks.cores), limit.cores.map(u64::from)))
-            .or_else(|| over(Resource::MemMib, used.mem_mib, asks.mem_mib, limit.mem_mib))
-    }
 }
 
 impl State {
-    /// Waiting jobs of a user in a tenant: those that have neither ended nor a lease. An array counts as one.
-    pub fn pending_of(&self, tenant: TenantId, user: UserId) -> u64 {
-        let live = self.index.live.get(&(tenant, user)).copied().unwrap_or(0);
-        live.saturating_sub(self.index.user_loads.get(&(tenant, user)).map_or(0, |load| load.jobs)).into()
-    }
-
     /// Limit on the waiting jobs of one user of this tenant: its own, or else the built-in one.
     pub fn max_pending_per_user(&self, tenant: &Tenant) -> Option<u64> {
         let has_built_in = tenant.policy.max_pending_per_user.is_none() && self.meta.level >= 2;
@@ -199,57 +103,54 @@ impl State {
         .take(MAX_TENANT_DEPTH)
     }
 
-    /// The bound of the tenant, or of one above it, that `asks` would exceed. `planned` counts as used, in addition to
-    /// the state.
-    pub fn quota_hit(
-        &self,
-        tenant: TenantId,
-        asks: &Amounts,
-        planned: &BTreeMap<TenantId, Amounts>,
-    ) -> Option<QuotaHit> {
-        self.tenant_chain(tenant).find_map(|(id, tenant)| match planned.get(&id) {
-            None => tenant.hit(id, &tenant.used, asks),
-            Some(planned) => {
-                let mut used = tenant.used.clone();
-                used.add(planned);
-                tenant.hit(id, &used, asks)
-            }
-        })
+    /// Whether `tenant` is `top` or one of its descendants.
+    pub fn is_within(&self, tenant: TenantId, top: TenantId) -> bool {
+        self.tenant_chain(tenant).any(|(id, _)| id == top)
     }
 
-    /// `tenant "a" uses 6 of its 8 GPUs, 4 more would pass the limit`.
-    pub fn quota_text(&self, hit: &QuotaHit) -> String {
-        let name = self.tenants.get(&hit.tenant).map_or("", |tenant| tenant.name.as_str());
-        let unit = match hit.what {
-            Resource::Gpus | Resource::UserGpus(_) => "GPUs".to_owned(),
-            Resource::UserJobs(_) => "running jobs".to_owned(),
-            Resource::GpusOf(gpu_type) => format!("{} GPUs", self.gpu_type_name(gpu_type)),
-            Resource::Cores => "cores".to_owned(),
-            Resource::MemMib => "MiB".to_owned(),
-        };
-        let [used, asks, limit] = hit.numbers();
-        let usage = match hit.what.user() {
-            Some(user) => {
-                format!("{} has {used} of the {limit} {unit} per user of tenant {name:?}", self.user_name(user))
-            }
-            None => format!("tenant {name:?} uses {used} of its {limit} {unit}"),
-        };
-        format!("{usage}, {asks} more would pass the limit")
+    /// The tenant and its descendants.
+    pub fn subtree(&self, top: TenantId) -> Vec<TenantId> {
+        self.index.tenant_by_name.values().copied().filter(|id| self.is_within(*id, top)).collect()
     }
 
     /// The resources that a placement takes.
     pub fn amounts_of<'a>(&self, parts: impl Iterator<Item = PartResources<'a>>) -> Amounts {
         let mut sum = Amounts::default();
         for (node, slots, share, cores, mem_mib) in parts {
-            let gpus = self.nodes.get(&node).map(|node| node.value.gpus.as_slice()).unwrap_or_default();
-            for gpu in slots.iter().filter_map(|slot| gpus.get(usize::from(*slot))) {
+            let cores = crate::nodes::fit::cores_of(cores);
+            sum.cores = sum.cores.saturating_add(cores);
+            sum.mem_mib = sum.mem_mib.saturating_add(mem_mib);
+            let Some(node) = self.nodes.get(&node).map(|node| &node.value) else { continue };
+            let mut held_milli = 0;
+            for gpu in slots.iter().filter_map(|slot| node.gpus.get(usize::from(*slot))) {
                 let milli = sum.gpu_milli.entry(gpu.gpu_type).or_default();
                 *milli = milli.saturating_add(GpuShare::milli_or_full(share));
+                held_milli += GpuShare::milli_or_full(share);
             }
-            sum.cores = sum.cores.saturating_add(crate::nodes::fit::cores_of(cores));
-            sum.mem_mib = sum.mem_mib.saturating_add(mem_mib);
+            let blocked_milli = self.blocked_milli(node, held_milli, cores, mem_mib);
+            if blocked_milli > 0
+                && let Some(gpu) = node.gpus.get(slots.first().map_or(0, |slot| usize::from(*slot)))
+            {
+                let milli = sum.blocked_milli.entry(gpu.gpu_type).or_default();
+                *milli = milli.saturating_add(blocked_milli);
+            }
         }
         sum
+    }
+
+    /// The GPUs that a part counts as beyond those that it holds. With a fraction of the node's cores or memory, it
+    /// counts as that fraction of its GPUs, rounded down. A part without GPUs is bounded by `cpu-job-share` instead,
+    /// unless it takes the whole node.
+    pub fn blocked_milli(&self, node: &Node, held_milli: u32, cores: u32, mem_mib: u64) -> u32 {
+        let all_cores = crate::nodes::fit::cores_of(&node.cores_by_numa);
+        if self.meta.level < 7 || held_milli == 0 && cores < all_cores {
+            return 0;
+        }
+        let gpus = node.gpus.len() as u64;
+        // No job can do with less than one core.
+        let by_cores = if cores > 1 { part(gpus, cores.into(), all_cores.into()) } else { 0 };
+        let counted = by_cores.max(part(gpus, mem_mib, node.mem_mib)).min(gpus);
+        to_milli(u32::try_from(counted).unwrap_or(u32::MAX)).saturating_sub(held_milli)
     }
 
     /// Counts a new lease for its tenant and those above it.
@@ -356,7 +257,7 @@ mod tests {
     use super::*;
 
     fn gpus(count: u32) -> Amounts {
-        Amounts { gpu_milli: [(GpuTypeId(1), to_milli(count))].into(), cores: count, mem_mib: 0 }
+        Amounts { gpu_milli: [(GpuTypeId(1), to_milli(count))].into(), cores: count, ..Amounts::default() }
     }
 
     #[test]
@@ -393,15 +294,11 @@ mod tests {
 
     #[test]
     fn a_tenant_that_may_not_borrow_is_bound_by_its_guarantee() {
-        let mut tenant = Tenant { used: gpus(3), ..Tenant::default() };
-        assert_eq!(tenant.hit(TenantId(1), &tenant.used, &gpus(9)), None);
+        let mut tenant = Tenant::default();
         tenant.policy.guaranteed = [(GpuTypeId(1), 4)].into();
+        assert_eq!(tenant.limit_of(GpuTypeId(1)), None);
         tenant.policy.may_borrow = false;
-        assert_eq!(tenant.hit(TenantId(1), &tenant.used, &gpus(1)), None);
-        let hit = tenant.hit(TenantId(1), &tenant.used, &gpus(2)).expect("over its guarantee");
-        assert_eq!((hit.what, hit.used, hit.asks, hit.limit), (Resource::GpusOf(GpuTypeId(1)), 3_000, 2_000, 4_000));
-        tenant.policy.limit.cores = Some(3);
-        assert_eq!(tenant.hit(TenantId(1), &tenant.used, &gpus(1)).map(|hit| hit.what), Some(Resource::Cores));
+        assert_eq!([1, 2].map(|id| tenant.limit_of(GpuTypeId(id))), [Some(4), Some(0)]);
     }
 
     #[test]

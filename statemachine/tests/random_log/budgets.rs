@@ -20,7 +20,7 @@ fn assert_within_budget(state: &State, tenant: &Tenant, budget_ms: u64) {
         let job = &state.jobs.get(&lease.task.job).unwrap().value;
         if counts(&state.tenants.get(&job.tenant).unwrap().name) {
             let remaining_ms = (lease.taken_ms() + job.spec.limit_ms).saturating_sub(state.meta.real_ms());
-            total_ms += remaining_ms * lease.held().all_milli() / 1_000;
+            total_ms += remaining_ms * lease.held().charged_milli() / 1_000;
         }
     }
     assert!(total_ms <= budget_ms, "{} has committed {total_ms} of {budget_ms}", tenant.name);

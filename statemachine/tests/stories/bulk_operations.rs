@@ -71,7 +71,7 @@ fn only_an_operator_extends_a_running_jobs_time_limit_in_a_secure_cluster() {
     let id = world.submit(job);
     let to = |limit_ms| UpdateJob { job: id, limit_ms: Some(limit_ms), ..UpdateJob::default() };
     assert_eq!(update(&mut world, "ada", to(120_000)), Ok(()), "it waits");
-    assert_eq!(update(&mut world, "oscar", to(2 * HOUR_MS)), Err(Code::InvalidSpec), "the tenant's longest limit");
+    assert_eq!(update(&mut world, "ada", to(2 * HOUR_MS)), Err(Code::InvalidSpec), "the tenant's longest limit");
     let token = world.place(id, &[node]).expect("it fits");
     world.report(node, token, PartReport::Started { port: 0 }).expect("a live part");
     for longer in [180_000, 0] {

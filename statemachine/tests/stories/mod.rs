@@ -40,6 +40,7 @@ mod reconcile;
 mod removals;
 mod reservations;
 mod restore;
+mod rules;
 mod services;
 mod site;
 mod start_dependencies;

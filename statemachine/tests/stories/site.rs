@@ -6,7 +6,7 @@ use statemachine::record::*;
 use crate::world::*;
 
 /// The fields of `State`, `Meta` and `Settings`. Tenants and the policy have tables of their own.
-const EXPORTED: &str = "meta settings planning tenants priorities people licenses partitions job_defaults";
+const EXPORTED: &str = "meta settings planning tenants priorities rules people licenses partitions job_defaults";
 const NOT_EXPORTED: [(&str, &str); 7] = [
     ("reservations", "they expire"),
     ("access invitations", "they are credentials"),

@@ -12,6 +12,7 @@ use statemachine::*;
 
 use statemachine::nodes::fit;
 
+pub mod rules;
 pub mod services;
 mod shapes;
 #[allow(unused_imports)] // Each test binary uses its part.
@@ -223,6 +224,7 @@ pub fn job(shape: Shape) -> SubmitJob {
         hold: false,
         priority_class: String::new(),
         request_digest: None,
+        job_defaults: Vec::new(),
     }
 }
 

@@ -2,7 +2,7 @@
 //! role, so the leader checks such a caller's commands against that role before it proposes them.
 
 use crate::apply::cluster::tenant;
-use crate::apply::jobs::{operator_holds, ownership, push, submit, update};
+use crate::apply::jobs::{operator_holds, push, update};
 use crate::apply::services;
 use crate::command::context::Ctx;
 use crate::command::{Cmd, Command, NewOption, Rejection};
@@ -65,19 +65,14 @@ impl State {
                         tenant::check_member_as_user(self, &cmd.actor, tenant::find(self, name)?)?;
                     }
                 }
-                // Only a waiting job takes options, and there `apply` limits the time of operators too.
-                if !change.options.is_empty() || change.limit_ms.is_none() && change.limit_change_ms == 0 {
-                    return Ok(());
+                // An operator is exempt from the site's rules, so try the update without that role.
+                let mut trial = self.clone();
+                update::change_spec(&mut trial, &mut Ctx::new(self, 0, &cmd.actor, None), change, false)?;
+                // From an operator 0 means no limit; from a user, the default.
+                if change.limit_ms == Some(0) {
+                    change.limit_ms = trial.jobs.get(&change.job).map(|job| job.value.spec.limit_ms);
                 }
-                let job = ownership::live_job(self, &Ctx::new(self, 0, &cmd.actor, None), change.job)?;
-                // From an operator 0 means no limit; from a user, the tenant's default.
-                if let Some(limit_ms) = &mut change.limit_ms {
-                    *limit_ms = submit::time_limit(self, *limit_ms, &job.spec, job.tenant)?;
-                }
-                let Some(limit_ms) = change.new_limit_ms(job.spec.limit_ms)? else { return Ok(()) };
-                let lease = self.lease_of(change.job).and_then(|token| self.leases.get(&token));
-                update::another_limit(self, false, (change.job, job), lease.map(|lease| &lease.value), limit_ms)
-                    .map(drop)
+                Ok(())
             }
             _ => Ok(()),
         }

@@ -6,5 +6,5 @@ pub(super) mod license;
 pub(super) mod policy;
 pub(super) mod secure_defaults;
 pub(super) mod site;
-pub(super) mod tenant;
+pub(crate) mod tenant;
 pub(super) mod trace_cursor;

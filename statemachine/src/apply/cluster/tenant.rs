@@ -97,6 +97,9 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     if is_moved && state.has_restricted_partitions() {
         state.refresh_partition_access();
     }
+    if is_moved && !state.rules.is_empty() {
+        state.refresh_rules();
+    }
     state.meta.policy = state.meta.policy.saturating_add(1);
     DONE
 }
@@ -134,6 +137,7 @@ pub(crate) fn remove(state: &mut State, name: &str) -> Result<Reply, Rejection> 
     if let Some((partition, _)) = state.meta.partitions.iter().find(|(_, partition)| lists_tenant(partition)) {
         return Err(conflict(format!("partition {partition:?} lists tenant {name:?}: change the partition first")));
     }
+    state.check_unnamed_by_rules(crate::record::Attribute::Tenant, name)?;
     // A new tenant of the same name must not inherit access.
     for (service, _) in state.services.clone().iter().filter(|(_, service)| service.settings.allowed_tenant == name) {
         state.services.update(service, |service| service.settings.allowed_tenant.clear());
@@ -176,6 +180,7 @@ pub(crate) fn remove_priority(state: &mut State, name: &str) -> Result<Reply, Re
         return Err(conflict(format!("priority {name:?} is the cluster's default")));
     }
     check_unused_by_services(state, name)?;
+    state.check_unnamed_by_rules(crate::record::Attribute::Class, name)?;
     if state.priorities.remove(&name.to_owned()).is_none() {
         return Err(unknown_priority(name));
     }

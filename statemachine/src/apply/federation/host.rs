@@ -111,6 +111,7 @@ fn submit_guest(
     }
     let submit = Box::new(hosting.submission(offer.submit.clone()));
     let mut as_account = Ctx { actor: &hosting.account, request: None, changes: Vec::new(), ..*ctx };
+    as_account.job_kind = Some(crate::rules::JobKind::Guest);
     let reply = submit::apply(state, &mut as_account, submit).map_err(|refusal| refusal.detail)?;
     let Reply::Stored(StoredReply::Job(id)) = reply else {
         return Err("the submission made no job".to_owned());

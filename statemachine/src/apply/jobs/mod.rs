@@ -18,3 +18,4 @@ pub(super) mod trial;
 pub(super) mod update;
 mod update_options;
 mod update_requirements;
+mod update_rules;

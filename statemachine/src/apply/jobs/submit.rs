@@ -1,6 +1,6 @@
 //! SubmitJob: creates the job and puts it in its queue.
 //!
-//! Refuses TENANT_UNKNOWN, TENANT_DENIED, QUEUE_UNKNOWN, DEPENDENCY_UNKNOWN, DEADLINE_TOO_SOON, QUOTA_PENDING,
+//! Refuses TENANT_UNKNOWN, TENANT_DENIED, QUEUE_UNKNOWN, DEPENDENCY_UNKNOWN, DEADLINE_TOO_SOON, QUOTA_PENDING, RULE_REFUSED,
 //! PRIORITY_UNKNOWN, PRIORITY_DENIED, RESERVATION_UNKNOWN and RESERVATION_DENIED; NOT_FOUND (a node, partition, device or
 //! license); INVALID_SPEC with all wrong fields at once; NEVER_FITS if no node within the limits could hold the job
 //! (whether or not a present one can); STATE_FULL. Emits JobSubmitted and the job's first state.
@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use vocabulary::Cause;
-use vocabulary::grace::FREE_GRACE_MS;
 
 use super::{dependencies, ready_dependencies};
 use crate::apply::cluster::{license, tenant};
@@ -24,6 +23,9 @@ use crate::jobs::transition::Trigger;
 use crate::nodes::fit::MAX_GPUS;
 use crate::nodes::prerequisites::require_account;
 use crate::record::*;
+use crate::rules::JobKind;
+use crate::rules::admission::Applicant;
+use crate::rules::caps::CapKey;
 use crate::settings::Settings;
 use crate::spec::{After, HostResources, MAX_LIMIT_MS, MAX_NICE, Retry, Shape};
 use crate::state::State;
@@ -52,20 +54,27 @@ const PART_BYTES: u32 = 32;
 const MAX_DEVICE_BYTES: u32 = 90;
 const MULTIPLIER_RANGE: std::ops::RangeInclusive<u32> = 1_000..=100_000;
 
-pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, mut submit: Box<SubmitJob>) -> Result<Reply, Rejection> {
+pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>) -> Result<Reply, Rejection> {
     let tenant = tenant::find(state, &submit.tenant)?;
     // Joining a team is no revocation, so it must not end a service that its user deployed while unlisted.
     if !(ctx.starts_instance && state.takes_unlisted_users(tenant)) {
         tenant::check_member(state, ctx.actor, tenant)?;
     }
-    state.choose_partitions(tenant, &mut submit.spec)?;
     let queue = find_queue(state, &submit.queue)?;
     check_submission_fields(state, &submit)?;
-    state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), interning::GPU_TYPES_RESERVED_FOR_NODES)?;
     check_room(state, &submit)?;
-    check_pending(state, ctx.actor, tenant, None)?;
-    let is_operator = state.is_at_least(Role::Operator, ctx.actor);
-    let mut spec = complete_spec(state, is_operator, submit.spec, &submit.priority_class, tenant)?;
+    let kind = ctx.job_kind.unwrap_or_else(|| JobKind::of_body(&submit.body));
+    let applicant = admit(state, ctx.actor, kind, tenant, &submit)?;
+    let applied = applicant.applied_rules();
+    let Applicant { mut spec, gpu_types, .. } = applicant;
+    state.gpu_types_left(gpu_types.iter().map(String::as_str), interning::GPU_TYPES_RESERVED_FOR_NODES)?;
+    // A user who is new has no ID yet, and no jobs.
+    let user = state.index.user_by_name.get(ctx.actor).copied().unwrap_or(UserId(state.meta.next_user));
+    state.check_pending(ctx.actor, CapKey { tenant, user, rules: applied.capped }, None)?;
+    license::split_licenses_from_devices(state, &mut spec)?;
+    spec.lease_ttl_ms = lease_ttl_ms(state, &spec);
+    state.cap_nice(state.is_at_least(Role::Operator, ctx.actor), &mut spec);
+    spec.shape.host = host_resources(state, &spec.shape);
     reservation::check_submission(state, ctx.actor, tenant, &spec)?;
     calendar::check_deadline(state, &spec)?;
     let parents = dependencies::check_parents(state, &spec)?;
@@ -76,11 +85,11 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, mut submit: Box<Submit
     // An array's tasks get the ids after its own.
     let tasks = spec.array().map_or(0, |array| u64::from(array.tasks()));
     state.meta.next_job = id.0.saturating_add(1).saturating_add(tasks);
-    state.resolve_gpu_types(&mut spec.shape, &submit.gpu_types);
+    state.resolve_gpu_types(&mut spec.shape, &gpu_types);
     if state.meta.level >= 7 || state.has_restricted_partitions() {
         state.record_partition_access(tenant, &mut spec);
     }
-    spec.shape.nodes = nodes_for_good(state, &spec);
+    spec.shape.nodes = state.nodes_for_good(&spec);
     if state.is_lacked(ctx.actor) {
         require_account(&mut spec.shape, ctx.actor);
     }
@@ -114,6 +123,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, mut submit: Box<Submit
         ended: None,
         unmet: parents.unmet,
     };
+    job.set_applied_rules(applied);
     job.delay(parents.delayed_wall_ms);
     job.set_gpu_sharing(state.meta.settings.planning.gpu_sharing);
     state.count_submitted(tenant);
@@ -140,13 +150,42 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, mut submit: Box<Submit
     Ok(Reply::Stored(StoredReply::Job(id)))
 }
 
+/// Takes a submission through the site's rules, and gives it its priority.
+fn admit<'a>(
+    state: &'a State,
+    user: &'a str,
+    kind: JobKind,
+    tenant: TenantId,
+    submit: &SubmitJob,
+) -> Result<Applicant<'a>, Rejection> {
+    let mut job = Applicant {
+        state,
+        user,
+        tenant,
+        kind,
+        tasks: submit.spec.array().map_or(1, |array| array.tasks().into()),
+        spec: submit.spec.clone(),
+        gpu_types: submit.gpu_types.clone(),
+        defaults: Vec::new(),
+    };
+    job.spec.set_class(&submit.priority_class);
+    job.fill(&Field::ALL, &submit.job_defaults)?;
+    set_priority(&mut job, state.is_at_least(Role::Operator, user), !submit.priority_class.is_empty())?;
+    job.check()?;
+    // A default may not suit the rest of the request, such as a slice for a process with two GPUs.
+    if job.gpu_types != submit.gpu_types || job.spec.shape.cores_per_rank != submit.spec.shape.cores_per_rank {
+        check_needs(state, &job.spec, &job.gpu_types)?;
+    }
+    Ok(job)
+}
+
 /// The checks of a submission that the site's job defaults can affect.
 pub fn check_submission(state: &State, user: &str, submit: &SubmitJob) -> Result<(), Rejection> {
     let tenant = tenant::find(state, &submit.tenant)?;
     check_submission_fields(state, submit)?;
-    time_limit(state, submit.spec.limit_ms, &submit.spec, tenant)?;
-    reservation::check_submission(state, user, tenant, &submit.spec)?;
-    calendar::check_deadline(state, &submit.spec)
+    let job = admit(state, user, JobKind::of_body(&submit.body), tenant, submit)?;
+    reservation::check_submission(state, user, tenant, &job.spec)?;
+    calendar::check_deadline(state, &job.spec)
 }
 
 /// The checks of a submission that depend on neither its user nor its tenant.
@@ -158,22 +197,17 @@ pub fn check_submission_fields(state: &State, submit: &SubmitJob) -> Result<(), 
 }
 
 /// Whether the job's user could submit it with this tenant, shape and time limit. For the suggestions of `ares why`.
-pub fn would_accept(state: &State, job: &Job) -> bool {
-    let (user, spec) = (state.user_name(job.user), &job.spec);
-    let class = spec.terms.as_ref().map_or("", |terms| terms.class.as_str());
-    tenant::check_member(state, user, job.tenant).is_ok()
-        && check_shape(&spec.shape, &state.meta.settings).is_ok()
-        && time_limit(state, spec.limit_ms, spec, job.tenant).is_ok_and(|limit_ms| limit_ms == spec.limit_ms)
-        && (class.is_empty() || tenant::priority_of(state, class, job.tenant).is_ok())
-        && reservation::check_submission(state, user, job.tenant, spec).is_ok()
-        && calendar::check_deadline(state, spec).is_ok()
-}
-
-/// An open shape (a number of GPUs on any number of nodes) is fixed to one node if a present node could hold
-/// it or it can't be split. Otherwise it stays open, and each plan splits it.
-pub(super) fn nodes_for_good(state: &State, spec: &JobSpec) -> u16 {
-    let is_whole = || spec.shape.gpus_per_rank == 1 || state.fits_one_node(spec);
-    if spec.shape.is_open() && spec.doublings() == 0 && is_whole() { 1 } else { spec.shape.nodes }
+pub fn would_accept(state: &State, id: JobId, job: &Job) -> bool {
+    let mut applicant = Applicant::of_job(state, id, job);
+    let user = applicant.user;
+    applicant.fill(&[Field::TimeLimit], &[]).is_ok()
+        && applicant.spec.limit_ms == job.spec.limit_ms
+        && applicant.check().is_ok()
+        && (job.spec.class().is_empty() || applicant.class_value().is_ok())
+        && tenant::check_member(state, user, job.tenant).is_ok()
+        && check_shape(&job.spec.shape, &state.meta.settings).is_ok()
+        && reservation::check_submission(state, user, job.tenant, &job.spec).is_ok()
+        && calendar::check_deadline(state, &job.spec).is_ok()
 }
 
 /// The nodes that the job names must be known.
@@ -195,78 +229,6 @@ fn find_queue(state: &State, name: &str) -> Result<QueueId, Rejection> {
     })
 }
 
-/// Limits the waiting jobs of the tenant and of those above it, and of each of their users. For a job that moves,
-/// `former` is its tenant: the subtrees that contain it count the job already.
-pub(super) fn check_pending(
-    state: &State,
-    user: &str,
-    tenant: TenantId,
-    former: Option<TenantId>,
-) -> Result<(), Rejection> {
-    let covers_subtrees = state.meta.level >= 6;
-    for (id, above) in state.tenant_chain(tenant).take_while(|(id, _)| covers_subtrees || *id == tenant) {
-        let counted = || if covers_subtrees { state.subtree(id) } else { vec![id] };
-        let is_counted = former.is_some_and(|former| state.is_within(former, id));
-        if above.policy.pending_limit().is_some() && !is_counted {
-            check_pending_in(state, above, &counted())?;
-        }
-        match above.policy.pending_limit_per_user() {
-            Some(_) if is_counted => {}
-            Some(_) => check_pending_of(state, user, above, &counted())?,
-            // The built-in limit guards the table of jobs, and counts only the tenant's own.
-            None if id == tenant => check_pending_of(state, user, above, &[id])?,
-            None => {}
-        }
-    }
-    Ok(())
-}
-
-/// `counted`: the tenants whose jobs count against the limit.
-fn check_pending_in(state: &State, tenant: &Tenant, counted: &[TenantId]) -> Result<(), Rejection> {
-    let records = counted.iter().filter_map(|id| state.tenants.get(id));
-    let pending: u64 = records.map(|it| it.live_jobs.saturating_sub(it.leases)).sum();
-    let limit = tenant.policy.pending_limit().unwrap_or(u64::MAX);
-    if pending < limit {
-        return Ok(());
-    }
-    let detail = format!("tenant {:?} has {pending} jobs that wait, its limit is {limit}", tenant.name);
-    Err(Rejection::new(Code::QuotaPending, detail))
-}
-
-/// Without this limit one user's loop could fill the table of jobs for all.
-fn check_pending_of(state: &State, user: &str, tenant: &Tenant, counted: &[TenantId]) -> Result<(), Rejection> {
-    let Some(limit) = state.max_pending_per_user(tenant) else { return Ok(()) };
-    if matches!(counted, [_] if tenant.live_jobs < limit) {
-        return Ok(());
-    }
-    let user_id = state.index.user_by_name.get(user);
-    let pending: u64 = user_id.map_or(0, |user| counted.iter().map(|id| state.pending_of(*id, *user)).sum());
-    if pending < limit {
-        return Ok(());
-    }
-    let name = &tenant.name;
-    let detail =
-        format!("{user} has {pending} jobs that wait in tenant {name:?}, the limit of each of its users is {limit}");
-    Err(Rejection::new(Code::QuotaPending, detail))
-}
-
-/// Fills in the tenant's time limit, the site's lease and the priority class where the submission names none.
-fn complete_spec(
-    state: &State,
-    is_operator: bool,
-    mut spec: JobSpec,
-    class: &str,
-    tenant: TenantId,
-) -> Result<JobSpec, Rejection> {
-    license::split_licenses_from_devices(state, &mut spec)?;
-    spec.limit_ms = time_limit(state, spec.limit_ms, &spec, tenant)?;
-    spec.lease_ttl_ms = lease_ttl_ms(state, &spec);
-    set_priority(state, is_operator, class, tenant, &mut spec)?;
-    state.cap_nice(is_operator, &mut spec);
-    spec.shape.host = host_resources(state, &spec.shape);
-    Ok(spec)
-}
-
 /// From level 6, a GPU job can start with less than its share of the cores or memory that it did not request.
 pub(super) fn host_resources(state: &State, shape: &Shape) -> HostResources {
     let takes_a_share = shape.gpus_per_rank > 0 && (shape.cores_per_rank == 0 || shape.mem_mib_per_rank == 0);
@@ -277,31 +239,23 @@ pub(super) fn host_resources(state: &State, shape: &Shape) -> HostResources {
     }
 }
 
-/// Fills in the priority and its class. `own`: the class that the user named; empty = none.
-pub(super) fn set_priority(
-    state: &State,
-    is_operator: bool,
-    own: &str,
-    tenant: TenantId,
-    spec: &mut JobSpec,
-) -> Result<(), Rejection> {
-    let named = !own.is_empty();
-    if named && spec.priority != 0 {
-        let detail = format!("priority is {}, must be 0 beside priority_class", spec.priority);
+/// Gives the job the value of its class, unless it has a number of its own. `names_class`: the class is no default.
+pub(super) fn set_priority(job: &mut Applicant<'_>, is_operator: bool, names_class: bool) -> Result<(), Rejection> {
+    let own = job.spec.priority;
+    if names_class && own != 0 {
+        let detail = format!("priority is {own}, must be 0 beside priority_class");
         return Err(Rejection::new(Code::InvalidSpec, detail));
     }
-    if !named {
-        state.check_own_priority(is_operator, spec.priority)?;
+    if !names_class {
+        job.state.check_own_priority(is_operator, own)?;
     }
-    let class = if named { own } else { tenant::default_class(state, tenant) };
-    if !class.is_empty() {
-        let value = tenant::priority_of(state, class, tenant)?;
-        if !named {
-            state.check_above_default_class(is_operator, spec.priority, value)?;
+    if !job.spec.class().is_empty() {
+        let value = job.class_value()?;
+        if !names_class {
+            job.state.check_above_default_class(is_operator, own, value)?;
         }
         // The job's own number orders the queue; `State::preemption_priority` caps it at the class's value.
-        spec.priority = if spec.priority == 0 { value } else { spec.priority };
-        spec.terms.get_or_insert_default().class = class.to_owned();
+        job.spec.priority = if own == 0 { value } else { own };
     }
     Ok(())
 }
@@ -309,30 +263,6 @@ pub(super) fn set_priority(
 /// The job's own lease, or the site's.
 fn lease_ttl_ms(state: &State, spec: &JobSpec) -> u64 {
     if spec.lease_ttl_ms == 0 && state.meta.level >= 2 { state.meta.lease_ms() } else { spec.lease_ttl_ms }
-}
-
-/// The job's own time limit if the tenants allow it. Without one: the nearest tenant's default, at most the shortest
-/// maximum. The counted part of the spec's grace period must fit that maximum too.
-pub(crate) fn time_limit(state: &State, own_ms: u64, spec: &JobSpec, tenant: TenantId) -> Result<u64, Rejection> {
-    let defaults = state.tenant_chain(tenant).map(|(_, tenant)| tenant.policy.default_limit_ms);
-    let limit_ms = std::iter::once(own_ms).chain(defaults).find(|ms| *ms > 0);
-    let maxima = state.tenant_chain(tenant).map(|(_, tenant)| (tenant.policy.max_limit_ms, &tenant.name));
-    let Some((max_ms, name)) = maxima.filter(|(ms, _)| *ms > 0).min_by_key(|(ms, _)| *ms) else {
-        return Ok(limit_ms.unwrap_or(0));
-    };
-    let allowed_ms = max_ms.saturating_sub(spec.counted_grace_ms(state.meta.level));
-    let detail = if own_ms > max_ms {
-        format!("limit_ms is {own_ms}, the limit of tenant {name:?} is {max_ms}")
-    } else if own_ms.max(1) > allowed_ms {
-        format!(
-            "kill_grace_ms is {}, but the time limit and the grace period beyond {FREE_GRACE_MS} must fit into \
-             {max_ms}, the maximum of tenant {name:?}",
-            spec.kill_grace_ms
-        )
-    } else {
-        return Ok(limit_ms.map_or(allowed_ms, |ms| ms.min(allowed_ms)));
-    };
-    Err(Rejection::new(Code::InvalidSpec, detail))
 }
 
 fn check_room(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {

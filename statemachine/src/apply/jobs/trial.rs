@@ -4,12 +4,14 @@ use super::{submit, update};
 use crate::command::context::Ctx;
 use crate::command::{Rejection, SubmitJob, UpdateJob};
 use crate::id::JobId;
+use crate::rules::JobKind;
 use crate::state::State;
 
 /// The state after this submission, and the job's ID in it. The job's upload need not exist yet.
-pub fn admitted_job(state: &State, user: &str, submit: &SubmitJob) -> Result<(State, JobId), Rejection> {
+pub fn admitted_job(state: &State, user: &str, kind: JobKind, submit: &SubmitJob) -> Result<(State, JobId), Rejection> {
     let mut trial = state.clone();
-    submit::apply(&mut trial, &mut Ctx::new(state, 0, user, None), Box::new(submit.clone()))?;
+    let mut ctx = Ctx { job_kind: Some(kind), ..Ctx::new(state, 0, user, None) };
+    submit::apply(&mut trial, &mut ctx, Box::new(submit.clone()))?;
     Ok((trial, JobId(state.meta.next_job)))
 }
 

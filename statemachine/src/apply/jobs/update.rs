@@ -1,10 +1,10 @@
 //! UpdateJob: changes the name, time limit or queue position of an unfinished job, and notifies the nodes of a running
 //! attempt. For an array this applies to tasks that start later. An array's limit on open tasks can also change;
 //! lowering it ends none of them. `update_requirements` changes the resources that a waiting job requests,
-//! and `update_options` its other options.
+//! and `update_options` its other options, and `update_rules` takes the result through the site's rules.
 //!
 //! Planned starts depend on the time limits of running jobs. In a secure cluster, therefore, only an operator can
-//! extend a running job, and may exceed the tenant's maximum.
+//! extend a running job.
 //!
 //! Refuses NOT_FOUND, CONFLICT (the task of an array that has not started, or a limit that the running attempt has
 //! passed; a relative change of no limit, or one that leaves no time), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED;
@@ -13,24 +13,34 @@
 
 use vocabulary::Cause;
 
+use super::update_rules::Readmission;
 use super::{ownership, push, submit, update_options, update_requirements};
 use crate::apply::calendar;
+use crate::apply::nodes::reservation;
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, NewOrder, Rejection, Reply, UpdateJob};
 use crate::event::Change;
 use crate::id::*;
 use crate::record::*;
+use crate::rules::admission::Applicant;
+use crate::rules::caps::CapKey;
 use crate::spec::{JobOptions, MAX_NICE};
 use crate::state::State;
 use crate::text::span;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Result<Reply, Rejection> {
-    let Some(top) = update.top else { return change_spec(state, ctx, update) };
+    let is_operator = state.is_at_least(Role::Operator, ctx.actor);
+    let Some(top) = update.top else { return change_spec(state, ctx, update, is_operator) };
     push::check(state, ctx.actor)?;
-    change_spec(state, ctx, update).inspect(|_| push::apply(state, ctx, update.job, top))
+    change_spec(state, ctx, update, is_operator).inspect(|_| push::apply(state, ctx, update.job, top))
 }
 
-fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Result<Reply, Rejection> {
+pub(crate) fn change_spec(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    update: &UpdateJob,
+    is_operator: bool,
+) -> Result<Reply, Rejection> {
     let id = update.job;
     let job = ownership::live_job(state, ctx, id)?;
     if let Some(Loan { cluster, .. }) = job.loan() {
@@ -46,14 +56,39 @@ fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Resu
     let draft = update_options::draft(state, ctx.actor, former, update)?;
     let job = draft.as_ref().map_or(former, |draft| &draft.job);
     let mut spec = job.spec.clone();
-    if let Some(limit_ms) = update.new_limit_ms(before.limit_ms)? {
-        let lease = token.and_then(|token| state.leases.get(&token));
-        let is_operator = state.is_at_least(Role::Operator, ctx.actor);
-        spec.limit_ms = another_limit(state, is_operator, (id, job), lease.map(|lease| &lease.value), limit_ms)?;
+    let requested_ms = update.new_limit_ms(before.limit_ms)?;
+    if let Some(wrong) = requested_ms.and_then(submit::time_limit_error) {
+        return Err(Rejection::new(Code::InvalidSpec, wrong));
     }
-    let judged = update_requirements::validate(state, job, update, &mut spec)?;
+    spec.limit_ms = requested_ms.unwrap_or(spec.limit_ms);
+    let mut judged = update_requirements::validate(state, job, update, &mut spec)?;
     let order = draft.as_ref().map_or_else(|| update.order.clone(), |draft| draft.order(state, former, &update.order));
-    reorder(state, state.is_at_least(Role::Operator, ctx.actor), job.tenant, &order, &mut spec)?;
+    let lease = token.and_then(|token| state.leases.get(&token)).map(|lease| &lease.value);
+    let readmission = Readmission { state, id, former, lease, update, order: &order, is_operator };
+    let requested = Job { spec, ..job.clone() };
+    let mut applicant = Applicant::of_job(state, id, &requested);
+    if let Some(names) = &judged.gpu_types {
+        applicant.gpu_types.clone_from(names);
+    }
+    let unfilled = applicant.clone();
+    let waived = readmission.admit(&mut applicant)?;
+    let applied = applicant.applied_rules();
+    readmission.check_caps(CapKey { rules: applied.capped, ..job.cap_key() }, applicant.spec.class())?;
+    let Applicant { mut spec, gpu_types, .. } = applicant;
+    if spec.partitions() != before.partitions() {
+        state.record_partition_access(job.tenant, &mut spec);
+    }
+    if judged.gpu_types.is_some() || spec.shape != unfilled.spec.shape || gpu_types != unfilled.gpu_types {
+        submit::check_needs(state, &spec, &gpu_types)?;
+        reservation::check_submission(state, state.user_name(job.user), job.tenant, &spec)?;
+        judged.gpu_types = Some(gpu_types);
+    } else {
+        spec.shape = requested.spec.shape;
+    }
+    if requested_ms.is_some() || spec.limit_ms != before.limit_ms && draft.is_none() {
+        check_new_limit(state, is_operator, (id, job), lease, spec.limit_ms)?;
+    }
+    set_nice(state, is_operator, &order, &mut spec)?;
     if let Some(name) = &update.name {
         submit::check_name(state, name)?;
         spec.name = name.as_str().into();
@@ -70,9 +105,13 @@ fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Resu
     if let Some(draft) = &draft {
         draft.check(state, &update.options, &mut spec, judged.gpu_types.as_deref().unwrap_or_default())?;
     }
+    let has_same_rules = former.applied_rules().cloned().unwrap_or_default() == applied;
     judged.complete(state, &mut spec);
-    if spec == before && draft.as_ref().is_none_or(|draft| draft.changes_only_spec(state, id)) {
+    if spec == before && has_same_rules && draft.as_ref().is_none_or(|draft| draft.changes_only_spec(state, id)) {
         return DONE;
+    }
+    for breach in waived {
+        state.append_audit_entry(ctx.actor, &format!("job {id}"), &format!("exempted: {}", breach.describe()));
     }
     let wall_ms = state.meta.wall_ms;
     let most_open = spec.array().map_or(0, |array| array.max_open(&state.meta.settings));
@@ -80,9 +119,11 @@ fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Resu
         // The job's claim was made for its previous shape, and admitted for its previous cost.
         let has_budget = state.jobs.get(&id).is_some_and(|job| state.budgeted_chain(job.value.tenant).next().is_some());
         let costs_more = state.meta.level >= 4 && has_budget && spec.limit_ms > before.limit_ms;
-        if costs_more || draft.is_some() || spec.shape != before.shape || spec.doublings() != before.doublings() {
+        let has_other_shape = spec.shape != before.shape || spec.doublings() != before.doublings();
+        if costs_more || draft.is_some() || has_other_shape || !has_same_rules {
             state.drop_claims_of(id);
         }
+        state.store_applied_rules(id, applied);
         state.jobs.update(&id, |job| {
             let limit_ms = spec.limit_ms;
             let former = std::mem::replace(&mut job.value.spec, spec);
@@ -131,23 +172,17 @@ impl UpdateJob {
     }
 }
 
-/// The time limit that the job gets for a request of `requested_ms`. `lease` is set if the job is running.
-pub(crate) fn another_limit(
+/// Checks a time limit that the site's rules allow. `lease` is set if the job is running.
+fn check_new_limit(
     state: &State,
     is_operator: bool,
     (id, job): (JobId, &Job),
     lease: Option<&Lease>,
-    requested_ms: u64,
-) -> Result<u64, Rejection> {
-    if let Some(wrong) = submit::time_limit_error(requested_ms) {
-        return Err(Rejection::new(Code::InvalidSpec, wrong));
-    }
-    let by_operator = lease.is_some() && is_operator;
-    let limit_ms =
-        if by_operator { requested_ms } else { submit::time_limit(state, requested_ms, &job.spec, job.tenant)? };
+    limit_ms: u64,
+) -> Result<(), Rejection> {
     let present_ms = job.spec.limit_ms;
     if limit_ms == present_ms {
-        return Ok(limit_ms);
+        return Ok(());
     }
     let is_longer = present_ms > 0 && (limit_ms == 0 || limit_ms > present_ms);
     if is_longer && job.origin().is_some() && state.meta.level >= 4 {
@@ -155,11 +190,8 @@ pub(crate) fn another_limit(
         return Err(Rejection::new(Code::Conflict, detail));
     }
     let spec = JobSpec { limit_ms, ..job.spec.clone() };
-    let Some(lease) = lease else {
-        calendar::check_deadline(state, &spec)?;
-        return Ok(limit_ms);
-    };
-    if is_longer && !by_operator && !state.people.is_empty() {
+    let Some(lease) = lease else { return calendar::check_deadline(state, &spec) };
+    if is_longer && !is_operator && !state.people.is_empty() {
         let detail =
             format!("job {id} is running, and other jobs are planned around its end: only an operator can extend it");
         return Err(Rejection::new(Code::RoleNeeded, detail));
@@ -172,25 +204,10 @@ pub(crate) fn another_limit(
         let cause = Cause::LimitElapsed { limit_ms, elapsed_ms: ran_ms };
         return Err(Rejection::new(Code::Conflict, detail).with_cause(cause));
     }
-    calendar::check_start(&spec, state.meta.wall_ms.saturating_sub_unsigned(ran_ms))?;
-    Ok(limit_ms)
+    calendar::check_start(&spec, state.meta.wall_ms.saturating_sub_unsigned(ran_ms))
 }
 
-/// Updates the fields that determine the job's queue position.
-fn reorder(
-    state: &State,
-    is_operator: bool,
-    tenant: TenantId,
-    order: &NewOrder,
-    spec: &mut JobSpec,
-) -> Result<(), Rejection> {
-    if order.priority.is_some() || order.class.is_some() {
-        spec.priority = order.priority.unwrap_or(0);
-        if let Some(terms) = &mut spec.terms {
-            terms.class.clear();
-        }
-        submit::set_priority(state, is_operator, order.class.as_deref().unwrap_or_default(), tenant, spec)?;
-    }
+fn set_nice(state: &State, is_operator: bool, order: &NewOrder, spec: &mut JobSpec) -> Result<(), Rejection> {
     if let Some(nice) = order.nice {
         if nice.unsigned_abs() > MAX_NICE.unsigned_abs() {
             let detail = format!("nice is {nice}, must be -{MAX_NICE} to {MAX_NICE}");

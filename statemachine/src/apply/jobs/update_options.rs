@@ -37,18 +37,7 @@ pub(super) fn draft(state: &State, actor: &str, job: &Job, update: &UpdateJob) -
     if *tenant != job.tenant {
         // The owner of one tenant must not charge a member's job to another.
         tenant::check_member(state, actor, *tenant)?;
-        submit::check_pending(state, user, *tenant, Some(job.tenant))?;
-    }
-    let names_partitions = update.options.iter().any(|option| matches!(option, NewOption::Partitions(_)));
-    if names_partitions {
-        state.choose_partitions(*tenant, spec)?;
-    }
-    if names_partitions || *tenant != job.tenant {
         state.record_partition_access(*tenant, spec);
-    }
-    // A new time limit is checked when it is set.
-    if update.limit_ms.is_none() && update.limit_change_ms == 0 {
-        spec.limit_ms = submit::time_limit(state, spec.limit_ms, spec, *tenant)?;
     }
     Ok(Some(draft))
 }
@@ -151,9 +140,11 @@ impl Draft {
         if self.job.tenant == former.tenant || order.priority.is_some() || order.class.is_some() {
             return order;
         }
-        let (priority, class) = (former.spec.priority, former.spec.terms.as_ref().map_or("", |terms| &terms.class));
-        if class.is_empty() || class == tenant::default_class(state, former.tenant) {
-            let is_of_class = tenant::priority_of(state, class, former.tenant).is_ok_and(|value| value == priority);
+        let priority = former.spec.priority;
+        let class = former.spec.class();
+        let is_from_rule = former.given_defaults().iter().any(|given| given.value.field() == Field::Class);
+        if class.is_empty() || is_from_rule || class == tenant::default_class(state, former.tenant) {
+            let is_of_class = state.priorities.get(&class.to_owned()).is_some_and(|it| it.value == priority);
             order.priority = Some(if is_of_class { 0 } else { priority });
         } else {
             order.class = Some(class.to_owned());
@@ -182,6 +173,7 @@ impl Draft {
             hold: false,
             priority_class: String::new(),
             request_digest: None,
+            job_defaults: Vec::new(),
         };
         // A submission has no licenses of its own yet, and a task's items belong to its array.
         submission.spec.terms.iter_mut().for_each(|terms| terms.licenses.clear());
@@ -190,7 +182,6 @@ impl Draft {
         }
         state.check_partition_tenants(self.job.tenant, spec)?;
         submit::check_submission_fields(state, &submission)?;
-        submit::time_limit(state, spec.limit_ms, spec, self.job.tenant)?;
         if options.iter().any(|option| matches!(option, NewOption::Devices(_))) {
             license::split_licenses_from_devices(state, spec)?;
         }

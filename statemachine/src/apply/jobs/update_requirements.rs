@@ -9,7 +9,6 @@ use vocabulary::Cause;
 
 use super::dependencies::{self, Parents};
 use super::{ready_dependencies, submit, update_options};
-use crate::apply::nodes::reservation;
 use crate::command::{Code, NewGpus, Rejection, RequirementsUpdate, UpdateJob};
 use crate::id::*;
 use crate::record::*;
@@ -76,7 +75,6 @@ pub(super) fn validate(
     if has_options || *needs != shapeless {
         let gpu_types = reshape(state, id, needs, spec)?;
         submit::check_needs(state, spec, &gpu_types)?;
-        reservation::check_submission(state, state.user_name(job.user), job.tenant, spec)?;
         judged.gpu_types = Some(gpu_types);
     }
     if spec.after() != job.spec.after() {
@@ -142,7 +140,7 @@ impl ValidatedUpdate {
     pub(super) fn complete(&self, state: &mut State, spec: &mut JobSpec) {
         let Some(names) = &self.gpu_types else { return };
         state.resolve_gpu_types(&mut spec.shape, names);
-        spec.shape.nodes = submit::nodes_for_good(state, spec);
+        spec.shape.nodes = state.nodes_for_good(spec);
         spec.shape.host = submit::host_resources(state, &spec.shape);
     }
 

@@ -2,11 +2,11 @@
 //! that the previous ones left. An invalid part rejects only its own placement.
 //!
 //! Per placement: TASK_GONE, ATTEMPT_MOVED, NODE_NOT_READY, EPOCH_MOVED, GPU_TAKEN, GPU_UNHEALTHY, NO_FIT (also for
-//! lack of a license), LIMIT, CLAIMED (kept for another task), RESERVED (set aside in that time), QUOTA at any level of
-//! the tenants (also for a budget or a limit per user). Emits the lease, the fences of its job and GPUs, and the task's state.
+//! lack of a license), LIMIT, CLAIMED (kept for another task), RESERVED (set aside in that time), QUOTA for a cap or a
+//! budget. Emits the lease, the fences of its job and GPUs, and the task's state.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use planted::{Bug, planted};
 
@@ -19,10 +19,10 @@ use crate::jobs::transition::{self, Trigger};
 use crate::nodes::fit::{self, NoFit};
 use crate::nodes::network_domain::Level;
 use crate::record::*;
+use crate::rules::caps::{GrantedUsage, Held};
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
 use crate::tenants::budget::Budgets;
-use crate::tenants::user_limits::GrantedByUser;
 
 /// Maximum placements per command, to bound its work and events.
 const MAX_PLACEMENTS: usize = 4_096;
@@ -32,15 +32,16 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, plan: &Plan) -> Result
         let detail = format!("places has {} items, the limit is {MAX_PLACEMENTS}", plan.places.len());
         return Err(Rejection::new(Code::Limit, detail));
     }
-    let (mut budgets, mut by_user) = (Budgets::default(), GrantedByUser::default());
-    Ok(Reply::Plan(plan.places.iter().map(|place| grant(state, ctx, &mut budgets, &mut by_user, place)).collect()))
+    let mut budgets = Budgets::default();
+    let mut caps = GrantedUsage::default();
+    Ok(Reply::Plan(plan.places.iter().map(|place| grant(state, ctx, &mut budgets, &mut caps, place)).collect()))
 }
 
 fn grant(
     state: &mut State,
     ctx: &mut Ctx<'_>,
     budgets: &mut Budgets,
-    by_user: &mut GrantedByUser,
+    caps: &mut GrantedUsage,
     place: &TaskPlacement,
 ) -> Result<Token, Rejection> {
     let job = check_task(state, place)?;
@@ -48,26 +49,20 @@ fn grant(
         return Err(Rejection::new(Code::NodeNotReady, "no node takes work until the restore is confirmed"));
     }
     let (claimant, masks) = check_room(state, &job.spec, place)?;
-    let amounts = state.amounts_of(place.parts.iter().map(PlacementPart::takes));
-    // Resources claimed for other tasks count against their tenants. This task's own claim was checked when it was
-    // made.
-    let bounded =
-        !state.claims.is_empty() && state.tenant_chain(job.tenant).any(|(_, tenant)| tenant.policy.is_bounded());
-    let counts = bounded && !state.claims.contains(&claimant);
-    let claimed_by_others = if counts { state.kept_for_others(claimant) } else { BTreeMap::new() };
-    let tenant_hit = state.quota_hit(job.tenant, &amounts, &claimed_by_others);
-    if let Some(hit) = tenant_hit.or_else(|| by_user.hit(state, job, amounts.all_milli())) {
+    let takes = Held::of_job(state.amounts_of(place.parts.iter().map(PlacementPart::takes)));
+    if let Some(hit) = caps.hit(state, job, &takes, claimant) {
         return Err(Rejection::new(Code::Quota, state.quota_text(&hit)));
     }
     if let Some(lack) = state.license_lack(&job.spec) {
         return Err(Rejection::new(Code::NoFit, lack.to_string()));
     }
-    let claimed_milli = state.claims.get(&claimant).map_or(0, |claim| claim.amounts.all_milli());
-    if let Some(shortfall) = budgets.claim_shortfall(state, job, amounts.all_milli(), claimed_milli) {
+    let charged_milli = takes.amounts.charged_milli();
+    let claimed_milli = state.claims.get(&claimant).map_or(0, |claim| claim.amounts.charged_milli());
+    if let Some(shortfall) = budgets.claim_shortfall(state, job, charged_milli, claimed_milli) {
         return Err(shortfall.into());
     }
-    budgets.commit(state, job, amounts.all_milli().saturating_sub(claimed_milli));
-    by_user.add(state, job, amounts.all_milli());
+    budgets.commit(state, job, charged_milli.saturating_sub(claimed_milli));
+    caps.add(state, job, &takes);
     let (ttl_ms, tenant, ranks) = (job.spec.lease_ttl_ms, job.tenant, job.spec.shape.ranks_per_node);
     let ready_urls = state.ready_urls(&job.spec);
     let token = state.mint().ok_or_else(|| Rejection::new(Code::Limit, "fencing tokens are used up"))?;
@@ -76,7 +71,7 @@ fn grant(
     let new_element = state.next_element(place.task);
     state.drop_claim(claimant);
     let task = new_element.as_ref().map_or(place.task, |(id, _)| TaskKey::only(*id));
-    let lease = Lease { task, amounts, ready_urls, ..build_lease(state, place, &masks, ttl_ms, ranks) };
+    let lease = Lease { task, amounts: takes.amounts, ready_urls, ..build_lease(state, place, &masks, ttl_ms, ranks) };
     if new_element.is_some() {
         state.count_begun(ctx, place.task.job, task.job);
     }

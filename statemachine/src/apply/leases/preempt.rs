@@ -13,10 +13,12 @@ use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, PlacementPart, Preempt, Rejection, Reply, stale};
 use crate::id::*;
 use crate::jobs::lease::Ruling;
-use crate::jobs::preemption::{Ground, Headroom, PreemptionRights};
+use crate::jobs::preemption::{Ground, PreemptionRights};
 use crate::nodes::fit;
 use crate::record::wording::RECLAIMED;
 use crate::record::*;
+use crate::rules::caps::Held;
+use crate::rules::headroom::Headroom;
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
 use crate::tenants::budget::Budgets;
@@ -38,16 +40,17 @@ pub(crate) fn apply(
     let job = grant::waiting_job(state, state.front_of(task))?;
     check_room(state, preempt, &job.spec)?;
     let amounts = state.amounts_of(preempt.parts.iter().map(PlacementPart::takes));
-    if let Some(shortfall) = Budgets::default().shortfall(state, job, amounts.all_milli()) {
+    if let Some(shortfall) = Budgets::default().shortfall(state, job, amounts.charged_milli()) {
         return Err(shortfall.into());
     }
     let headroom = Headroom::new(state, task, &BTreeMap::new(), []);
-    if let Some(hit) = headroom.hit(&amounts, &preempt.victims) {
+    let asks = Held::of_job(amounts.clone());
+    if let Some(hit) = headroom.hit(&asks, &preempt.victims) {
         return Err(Rejection::new(Code::Quota, state.quota_text(&hit)));
     }
     let grounds = check_rights(state, preempt, &amounts)?;
     let shape = grant::shape_for_parts(&job.spec, &preempt.parts)?;
-    check_need(state, preempt, &shape, |leaving| headroom.hit(&amounts, leaving).is_none())?;
+    check_need(state, preempt, &shape, |leaving| headroom.hit(&asks, leaving).is_none())?;
 
     let priority = state.preemption_priority(job);
     let tenant = state.tenants.get(&job.tenant).map_or("", |tenant| &tenant.name);

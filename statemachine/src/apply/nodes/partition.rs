@@ -8,12 +8,15 @@ use crate::apply::cluster::tenant;
 use crate::apply::interning::broken_name_rule;
 use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply};
-use crate::record::Partition;
+use crate::record::{Attribute, Partition};
 use crate::state::State;
 
 const MAX_PARTITIONS: usize = 64;
 
 pub(crate) fn set(state: &mut State, name: &str, partition: Option<&Partition>) -> Result<Reply, Rejection> {
+    if partition.is_none() {
+        state.check_unnamed_by_rules(Attribute::Partition, name)?;
+    }
     let was_restricted = state.has_restricted_partitions();
     store(state, name, partition)?;
     if state.meta.level >= 7 || was_restricted || state.has_restricted_partitions() {

@@ -90,6 +90,7 @@ pub(crate) fn roll_back(state: &mut State, ctx: &Ctx<'_>, name: String) -> Resul
 /// A dry run, so that validation cannot drift from that of jobs.
 fn check_template(state: &State, ctx: &Ctx<'_>, template: &SubmitJob) -> Result<(), Rejection> {
     let mut ctx = Ctx::new(state, ctx.salt, ctx.actor, None);
+    ctx.job_kind = Some(crate::rules::JobKind::Service);
     uploads::submit_and_pin(&mut state.clone(), &mut ctx, Box::new(template.clone()))?;
     // Otherwise each instance might be skipped as soon as it is submitted.
     match dependencies::first_unmet(state, &template.spec) {

@@ -93,6 +93,7 @@ fn start(
     }
     let (job, clock_ms) = (JobId(state.meta.next_job), state.meta.clock_ms);
     let mut as_owner = Ctx { actor: &service.owner, request: None, starts_instance: true, changes: Vec::new(), ..*ctx };
+    as_owner.job_kind = Some(crate::rules::JobKind::Service);
     if let Err(refusal) = uploads::submit_and_pin(state, &mut as_owner, Box::new(template.clone())) {
         let message = format!("a new instance was refused with {}: {}", refusal.code.name(), refusal.detail);
         return state.services.update(name, |it| it.record_failure(generation, None, &message, true, clock_ms));

@@ -128,7 +128,17 @@ impl State {
             (attached.items, attached.mail) = Default::default();
         }
         let (tenant, queue, priority_class) = Default::default();
-        SubmitJob { tenant, queue, gpu_types, spec, body, hold: false, priority_class, request_digest: None }
+        SubmitJob {
+            tenant,
+            queue,
+            gpu_types,
+            spec,
+            body,
+            hold: false,
+            priority_class,
+            request_digest: None,
+            job_defaults: Vec::new(),
+        }
     }
 
     /// Reduces a partner's statement to what changes this state; `None` if nothing does.

@@ -192,12 +192,18 @@ impl State {
         let (_, progress) = array.array()?;
         let element = Element { array: key.job, index: key.index };
         let push = array.push().cloned().map(Box::new);
+        let rules = array.applied_rules().cloned().map(Box::new);
         let job = Job {
             spec: array.spec.of_element(),
             request: None,
             // After a retry or preemption the task comes before those that have not started.
             seq: array.seq.saturating_sub(1),
-            rare: Some(Box::new(JobExtras { role: Some(ArrayRole::Task(element)), push, ..JobExtras::default() })),
+            rare: Some(Box::new(JobExtras {
+                role: Some(ArrayRole::Task(element)),
+                push,
+                rules,
+                ..JobExtras::default()
+            })),
             unmet: 0,
             holds: Holds { after: array.holds.after && self.meta.level < 4, ..array.holds },
             ..array.clone()

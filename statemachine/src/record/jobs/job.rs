@@ -69,6 +69,8 @@ pub struct JobExtras {
     pub notes: Vec<JobNote>,
     #[serde(with = "Extension::<215>")]
     pub push: Option<Box<Push>>,
+    #[serde(with = "Extension::<273>")]
+    pub rules: Option<Box<crate::record::AppliedRules>>,
 }
 
 /// A node that failed by itself while it ran a job.

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
-use crate::record::Body;
 use crate::record::spec::{JobSpec, Retry};
+use crate::record::{Body, DefaultValue};
 
 /// A submission, with names as the client gave them; `apply` interns tenant, queue and GPU types.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +23,9 @@ pub struct SubmitJob {
     /// they have changed.
     #[serde(with = "Extension::<164>")]
     pub request_digest: Option<u128>,
+    /// Those of the site's job defaults that compete with the defaults of rules, and so are filled in by `apply`.
+    #[serde(with = "Extension::<276>")]
+    pub job_defaults: Vec<DefaultValue>,
 }
 
 /// Retries of `ares submit` by default; `run`, `dev` and the Slurm commands use none.

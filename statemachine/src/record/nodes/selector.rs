@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::extension::Extension;
 use crate::id::GpuTypeId;
-use crate::record::{Counts, ShareRequest};
+use crate::record::{Counts, PerGpu, ShareRequest};
 
 /// A machine must pass all conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -70,6 +70,9 @@ pub struct Selector {
     /// Only nodes whose agent knows runs, parents, pins and read-only inputs.
     #[serde(with = "Extension::<252>")]
     pub file_versions: bool,
+    /// Filled in by `apply`, from the site's rules. It excludes no node.
+    #[serde(with = "Extension::<274>")]
+    pub per_gpu: PerGpu,
 }
 
 /// The site's partitions as one job sees them. `denied` and `allowed` are empty if its tenant may use all of them.

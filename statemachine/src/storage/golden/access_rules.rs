@@ -39,6 +39,7 @@ pub(super) fn records(golden: &mut Golden) {
     let partitions = PartitionAccess { own, ..partition_access() };
     golden.record("selector.own_partitions", &Selector { partitions, ..Selector::default() });
     golden.record("options.partitions", &JobOptions { partitions: vec!["short".into()], ..JobOptions::default() });
+    golden.record("options.wants_no_limit", &JobOptions { wants_no_limit: true, ..JobOptions::default() });
     golden.record("options.wait_for_nodes", &JobOptions { wait_for_nodes: true, ..JobOptions::default() });
     golden.record("new_option.level_7", &[NewOption::Partitions(vec!["short".into()]), NewOption::WaitForNodes(true)]);
     golden.record("user_key.owner", &UserKey { owner: Some("ann".into()), ..super::samples::user_key() });

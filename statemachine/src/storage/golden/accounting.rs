@@ -23,7 +23,7 @@ pub(super) fn records(golden: &mut Golden) {
         &Totals { submitted: 300, ended: [1, 2, 3, 4, 5], attempts, waits, gpus, ..Totals::default() },
     );
     golden.record("totals.refunded", &Totals { refunded_ms: [("h100".into(), 300)].into(), ..Totals::default() });
-    let amounts = Amounts { gpu_milli: [(GpuTypeId(1), 8_000)].into(), cores: 4, mem_mib: 5 };
+    let amounts = Amounts { gpu_milli: [(GpuTypeId(1), 8_000)].into(), cores: 4, mem_mib: 5, ..Amounts::default() };
     golden.record("tenant.returned", &Tenant { returned: amounts.clone(), ..Tenant::default() });
     let returned = vec![Returned { at_ms: 70_000, paused_ms: 300, amounts }];
     golden.record("lease.returned", &Lease { returned, ..lease(LeasePhase::Running) });

@@ -141,6 +141,7 @@ pub(super) fn commands() -> Vec<Command> {
             hold: true,
             priority_class: "urgent".into(),
             request_digest: None,
+            job_defaults: Vec::new(),
         })),
         Command::Cancel { job: JobId(1) },
         Command::Plan(Plan {
@@ -399,6 +400,7 @@ fn site() -> Site {
         priorities: vec![Default::default()],
         partitions: [("gpu".into(), partition())].into(),
         licenses: [("solver".into(), 300)].into(),
+        rules: None,
         roles: [("ann".into(), Role::Viewer)].into(),
     }
 }

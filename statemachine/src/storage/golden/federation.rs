@@ -123,6 +123,7 @@ pub(super) fn loans() -> Vec<Cmd> {
         hold: false,
         priority_class,
         request_digest: None,
+        job_defaults: Vec::new(),
     };
     let (checkpoint, declined) = (Some(("s3://runs/7".into(), 600)), Some("why".into()));
     let intake = Intake {

@@ -31,7 +31,7 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("placement_part.share", &placed);
     golden.record("alloc.shared", &Alloc { shared: [(3, share)].into(), ..samples::alloc() });
     let gpu_milli = [(GpuTypeId(1), 250), (GpuTypeId(2), 2_000), (GpuTypeId(3), 1_500)].into();
-    golden.record("amounts.fractions", &Amounts { gpu_milli, cores: 4, mem_mib: 5 });
+    golden.record("amounts.fractions", &Amounts { gpu_milli, cores: 4, mem_mib: 5, ..Amounts::default() });
     let gpus = vec![GpuUuid([4; 16])];
     golden.record("part_view.share", &PartView { node: NodeId(1), first_rank: 0, ranks: 1, gpus, share_milli: 250 });
     golden.record("past_part.share", &PastPart { share_milli: 250, ..commands::past_part() });

@@ -244,7 +244,7 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
         }),
         master: Some(Master { node: NodeId(4), port: 29_500 }),
         parts: parts.map(part).into(),
-        amounts: Amounts { gpu_milli: [(GpuTypeId(1), 300_000)].into(), cores: 4, mem_mib: 5 },
+        amounts: Amounts { gpu_milli: [(GpuTypeId(1), 300_000)].into(), cores: 4, mem_mib: 5, ..Amounts::default() },
         paused_ms: 0,
         told_start_ms: 0,
         consumed: Consumption::default(),

@@ -16,6 +16,7 @@ fn deployment() -> DeployService {
         hold: false,
         priority_class: "high".into(),
         request_digest: None,
+        job_defaults: Vec::new(),
     };
     let settings = ServiceSettings {
         min_instances: 2,

@@ -31,6 +31,7 @@ impl State {
             partitions: self.meta.partitions.clone(),
             licenses: self.meta.licenses.iter().map(|(name, license)| (name.clone(), license.count)).collect(),
             roles: users.map(|name| (name.to_owned(), self.role_of(name))).collect(),
+            rules: (!self.rules.is_empty()).then(|| self.stated_rules().cloned().collect()),
         }
     }
 

@@ -4,6 +4,7 @@
 //! the cause. Removals come first, so that a reference to a pruned object is refused too. It changes no key.
 
 mod export;
+mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,6 +58,7 @@ impl State {
                 site.tenants.push(SetTenant { name, ..SetTenant::default() });
             }
         }
+        let kept_rules = rules::take(&mut next);
         check_one_default_tenant(&site.tenants)?;
         build_tenant_tree(&mut next, &before.tenants, &site.tenants)?;
         if prune {
@@ -107,6 +109,10 @@ impl State {
         let moves_jobs = next.meta.level >= 7 && next.meta.partitions != self.meta.partitions;
         if moves_jobs || self.has_restricted_partitions() || next.has_restricted_partitions() {
             next.refresh_partition_access();
+        }
+        rules::store(&mut next, site.rules.take().unwrap_or(kept_rules))?;
+        if !self.rules.is_empty() || !next.rules.is_empty() {
+            next.refresh_rules();
         }
         set_roles(&mut next, actor, &before.roles, change)?;
         Ok(next)
@@ -308,6 +314,10 @@ fn audited_commands(before: &Site, after: &Site, next: &State) -> Vec<Command> {
     for name in changed_names(&before.roles, &after.roles) {
         commands.push(Command::SetPerson { role: next.role_of(&name), name });
     }
+    commands.extend(rules::audit_notes(
+        before.rules.as_deref().unwrap_or_default(),
+        after.rules.as_deref().unwrap_or_default(),
+    ));
     if before.job_defaults != after.job_defaults {
         let flags = &next.meta.job_defaults.flags;
         let change = if flags.is_empty() { "removed".to_owned() } else { flags.join(" ") };
