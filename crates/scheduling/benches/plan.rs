@@ -60,6 +60,8 @@ const CASES: &[(&str, Bar, Set)] = &[
     ("the same with an empty cache", CYCLE, |machines| Case { has: Cached::Nothing, ..full(machines, &ONE) }),
     ("a full cluster of many shapes", CYCLE, |machines| Case { planned_starts: 0, ..full(machines, &MANY) }),
     ("the same and a planned start, many shapes", CYCLE, |machines| full(machines, &MANY)),
+    ("a full cluster of 40 users", CYCLE, |machines| lab(machines, false)),
+    ("the same under 20 rules", CYCLE, |machines| lab(machines, true)),
     ("an empty cluster, jobs of many shapes", PLACEMENTS, |machines| empty(machines, &MANY)),
     ("an empty cluster, jobs of 1 GPU", PLACEMENTS, |machines| empty(machines, &ONE)),
     ("an empty cluster, gangs of 4 machines", PLACEMENTS, |machines| empty(machines, &GANGS)),
@@ -231,6 +233,34 @@ fn full(count: usize, runs: &Mix) -> Case {
     start(&mut site);
     let before = site.state.clone();
     site.finish(tokens[count]);
+    Case { states: [before, site.state.clone()], site, has: Cached::Plans, planned_starts: 1, asks_why: false, last }
+}
+
+/// No GPU is free, and 40 users have ten waiting jobs per node. Each job matches five of the rules, with three caps that
+/// have room.
+fn lab(count: usize, has_rules: bool) -> Case {
+    let mut site = machines(count);
+    if has_rules {
+        let mut lines = vec![
+            "all require.time-limit=..99h per-user.pending=1000000".to_owned(),
+            "share per-user.gpus=100000 per-user.types.h100=100000".to_owned(),
+            "teams per-tenant.cores=100000000".to_owned(),
+            "host require.cores-per-gpu=..64".to_owned(),
+        ];
+        lines.extend((1..=16).map(|gpus| format!("size{gpus} when.gpus={gpus} total.jobs=1000000")));
+        site.command(site::rules::set_rules(&lines.iter().map(String::as_str).collect::<Vec<_>>()));
+    }
+    let user = |n: usize| format!("user{}", n % 40);
+    for n in 0..count {
+        site.submit_by(&user(n), gpus(8), 0, (60 + n as u64 % 600) * MINUTE);
+    }
+    let tokens = start(&mut site);
+    let mut last = JobId::default();
+    for n in 0..10 * count {
+        last = site.submit_by(&user(n), gpus(1 + (n / 40 % 8) as u16), 0, (30 + n as u64 % 7) * MINUTE);
+    }
+    let before = site.state.clone();
+    site.finish(tokens[0]);
     Case { states: [before, site.state.clone()], site, has: Cached::Plans, planned_starts: 1, asks_why: false, last }
 }
 

@@ -24,14 +24,15 @@ use statemachine::spec::Shape;
 use statemachine::state::QueueKey;
 use statemachine::tenants::budget::Budgets;
 use statemachine::tenants::quota::Amounts;
-use statemachine::tenants::user_limits::GrantedByUser;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
 use crate::compact::CompactCollect;
 use crate::placement::allocations::{Allocation, ENDLESS_MS, Holdings};
 use crate::plan::outcome::Plan;
+use crate::queue::demand::Demand;
 use crate::queue::fair_share::{is_within_guarantee, waiting_tenants};
 use crate::queue::files_quota::FilesQuota;
+use crate::queue::ledger::{Accounts, Beside, Ledger};
 use crate::queue::quota::{has_guarantees, used};
 
 /// Waiting jobs count if they keep the GPUs that their tenant uses of its guarantee busy for longer than this, in ms.
@@ -181,7 +182,7 @@ fn first_pending_jobs(state: &State, tenant: TenantId, limit: usize) -> Vec<JobI
 
 /// A job that its budget or a limit of its user blocks cannot take the GPUs that others free, unless it has a claim.
 fn remove_blocked_jobs(state: &State, budgets: &mut Budgets, jobs: &mut Vec<JobId>) {
-    let mut by_user = GrantedByUser::default();
+    let mut ledger = Ledger::new(state);
     let mut files_quota = FilesQuota::new(false);
     jobs.retain(|id| {
         if state.claims.contains(&state.front_task(*id)) {
@@ -190,7 +191,7 @@ fn remove_blocked_jobs(state: &State, budgets: &mut Budgets, jobs: &mut Vec<JobI
         let Some(job) = state.jobs.get(id).map(|job| &job.value) else { return false };
         let gpu_milli = job.spec.shape.gpu_milli().into();
         budgets.shortfall(state, job, gpu_milli).is_none()
-            && by_user.hit(state, job, gpu_milli).is_none()
+            && ledger.hit(state, job, &Demand::of_shape(&job.spec.shape), Accounts::PerUser, Beside::Started).is_none()
             && files_quota.hit(state, state.front_task(*id), job).is_none()
     });
 }

@@ -16,7 +16,9 @@ use crate::placement::allocations::{AllocationIndex, lease_end_ms};
 use crate::plan::cycle::Cycle;
 use crate::plan::outcome::PlannedStart;
 use crate::preemption::victims::types_of;
+use crate::queue::demand::Demand;
 use crate::queue::fair_share::waiting_task;
+use crate::queue::ledger::{Accounts, Beside};
 
 /// Resources are reserved only for a task that is requeued within this time.
 const MAX_REQUEUE_DELAY_MS: u64 = 600_000;
@@ -98,7 +100,10 @@ impl Cycle<'_> {
             let Some((job, Some(_))) = waiting_task(state, task) else { continue };
             let gpu_milli = job.spec.shape.gpu_milli().into();
             if self.budgets.shortfall(state, job, gpu_milli).is_some()
-                || self.user_limits.hit(state, job, gpu_milli, 0).is_some()
+                || self
+                    .ledger
+                    .hit(state, job, &Demand::of_shape(&job.spec.shape), Accounts::PerUser, Beside::Promised)
+                    .is_some()
             {
                 continue;
             }
@@ -114,7 +119,7 @@ impl Cycle<'_> {
     pub(crate) fn reserve_for_requeuing(&mut self) {
         for RequeuedTask { task, job, back_ms, nodes, held, counts } in returning(self.nodes.state, &self.cache.held) {
             let (state, gpu_milli) = (self.nodes.state, job.spec.shape.gpu_milli().into());
-            if self.budgets.shortfall_beyond(state, job, gpu_milli, counts.all_milli()).is_some() {
+            if self.budgets.shortfall_beyond(state, job, gpu_milli, counts.charged_milli()).is_some() {
                 continue;
             }
             self.plan.has_returning = true;

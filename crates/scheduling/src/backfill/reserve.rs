@@ -1,11 +1,11 @@
-//! Reserves nodes, quota and licenses for a blocked job, from its planned start on.
+//! Reserves nodes, caps and licenses for a blocked job, from its planned start on.
 
 use statemachine::command::PlacementPart;
 use statemachine::nodes::selector::Selector;
 use statemachine::record::Job;
+use statemachine::rules::caps::Held;
 use statemachine::settings::OrderBy;
 use statemachine::spec::Shape;
-use statemachine::tenants::quota::QuotaHit;
 use statemachine::{JobId, State, TaskKey, TenantId, Token};
 
 use crate::backfill::earliest_start::{FutureStart, earliest};
@@ -13,12 +13,12 @@ use crate::backfill::guarantee_headroom::{self, HeadJob, HeadroomCause};
 use crate::backfill::guaranteed_demand::{GuaranteedDemand, fits_guarantee};
 use crate::backfill::owned_nodes::nodes_awaited_by_owners;
 use crate::backfill::starvation::has_idle;
-use crate::explain::reason::is_permanent_limit;
 use crate::placement::allocations::{ENDLESS_MS, runs_indefinitely};
 use crate::placement::unrequested::least_amounts;
 use crate::plan::cycle::{Cycle, Pool, ReservationScope};
 use crate::plan::outcome::PlannedStart;
 use crate::queue::fair_share::is_aged;
+use crate::queue::ledger::Accounts;
 use crate::queue::tenant_queue::has_endless_below;
 
 /// Extra planned starts per pool for jobs whose tenant has lower-priority pending jobs without a time limit. Those
@@ -33,6 +33,9 @@ impl<'a> Cycle<'a> {
     pub(crate) fn reserve_start_or_headroom(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) {
         let (state, before) = (self.nodes.state, self.plan.planned_starts.len());
         if self.may_plan_start(job, shape) {
+            if let Some(hit) = self.user_cap_on_all_nodes(job, shape) {
+                return self.reserve_user_caps(job, shape, &hit);
+            }
             self.plan_start(task, job, shape, 0);
         }
         // The smallest request cannot be overtaken, and an optimistic estimate ends all running jobs at once.
@@ -154,14 +157,13 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Reserves what these parts take of the job's quota and limits from `from_ms` on, and of its budget.
+    /// Reserves what these parts take of the job's caps from `from_ms` on, and of its budget.
     pub(super) fn reserve_limits(&mut self, job: &Job, parts: &[PlacementPart], from_ms: u64) {
         let state = self.nodes.state;
-        let takes = least_amounts(state, &job.spec.shape, parts);
-        self.quota_headroom.keep(state, (job.tenant, &takes), from_ms, &self.planned, &mut self.steps);
-        self.user_limits.reserve(state, job, takes.all_milli(), from_ms);
+        let takes = Held::of_job(least_amounts(state, &job.spec.shape, parts));
+        self.ledger.reserve(state, job, &takes, from_ms, Accounts::All, &mut self.steps);
         // Otherwise later jobs could spend the balance, and the nodes would have idled for nothing.
-        self.budgets.commit(state, job, takes.all_milli());
+        self.budgets.commit(state, job, takes.amounts.charged_milli());
     }
 
     fn reserve_for_overtaken(&mut self, task: TaskKey, job: &Job, shape: &Shape, from_ms: u64) -> Option<PlannedStart> {
@@ -182,46 +184,12 @@ impl<'a> Cycle<'a> {
 
     /// Renews a planned start while backfilled jobs hold its quota or licenses until `from_ms`. Otherwise the job
     /// could lose these and its nodes in turn, forever.
-    fn renew_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, from_ms: u64) -> bool {
+    pub(super) fn renew_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, from_ms: u64) -> bool {
         let was_planned = self.carryover.planned.contains(&task.job) && job.array().is_none();
         was_planned
             && is_near(self.nodes.state, from_ms)
             && self.may_plan_start(job, shape)
             && self.plan_start(task, job, shape, from_ms)
-    }
-
-    /// Reserves quota for a job that its tenant's limit blocks, from the time at which it can start.
-    pub(crate) fn reserve_quota(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, hit: &QuotaHit) {
-        // The smallest request cannot be overtaken, and an optimistic estimate ends all running jobs at once.
-        let least = if self.nodes.has_shares() { 0 } else { hit.what.unit() };
-        if hit.asks <= least
-            || is_permanent_limit(hit)
-            || self.nodes.optimistic
-            || !self.quota_headroom.is_first(hit.tenant)
-        {
-            return;
-        }
-        let state = self.nodes.state;
-        let Some(start) = self.find_start((task.job, job), (shape, 0), true) else { return };
-        let takes = least_amounts(state, shape, &start.parts);
-        let of_job = (job.tenant, &takes);
-        let within_ms = self.quota_headroom.within_ms(state, of_job, &self.planned, &mut self.steps);
-        let Some(within_ms) = within_ms else { return };
-        if self.renew_start(task, job, shape, within_ms) {
-            return;
-        }
-        let start = FutureStart { at_ms: start.at_ms.max(within_ms), ..start };
-        if !is_near(state, start.at_ms)
-            && let Some(turnover) = self.turnover(task.job, job)
-            && turnover.frees_quota(state, job, &takes, &mut self.steps)
-            && self.start_after(turnover, (task.job, job), shape, 0).is_some()
-        {
-            self.quota_headroom.keep(state, of_job, horizon_ms(state), &self.planned, &mut self.steps);
-            self.plan.overtaken.push(task.job);
-        } else if should_reserve(state, job, &start) {
-            self.quota_headroom.keep(state, of_job, start.at_ms, &self.planned, &mut self.steps);
-            self.keep_position(task.job, job);
-        }
     }
 
     /// Reserves licenses for the first job that lacks them, from the time at which enough are free.
@@ -349,6 +317,17 @@ pub(super) fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
         partitions: it.partitions.clone(),
         ..it.user_specified()
     };
-    let nodes = shape.node_selector.as_deref().map(relevant).filter(|selector| *selector != Selector::default());
+    let nodes = shape.node_selector.as_deref().filter(|selector| has_pool_of_its_own(selector)).map(relevant);
     (inside, shape.gpus_per_node() == 0, types, nodes)
+}
+
+/// Most jobs have a selector only for their account or their cores, and copying it for each would dominate a cycle.
+fn has_pool_of_its_own(selector: &Selector) -> bool {
+    let Selector { constraint, only, without, devices, gpu_memory, server_nodes, partitions, .. } = selector;
+    let names_nodes = !only.is_empty() || !without.is_empty() || !server_nodes.is_empty();
+    names_nodes
+        || !constraint.is_empty()
+        || !devices.is_empty()
+        || *gpu_memory != Default::default()
+        || *partitions != Default::default()
 }

@@ -8,7 +8,6 @@
 use statemachine::command::{PlacementPart, Preempt};
 use statemachine::record::{Job, Lease};
 use statemachine::spec::Shape;
-use statemachine::tenants::quota::Amounts;
 use statemachine::{JobId, State, TaskKey};
 
 use super::earliest_start::FutureStart;
@@ -51,7 +50,7 @@ impl Turnover {
         waited_ms >= MIN_WAIT_MS && self.now_ms.saturating_sub(since_ms) <= timeout_ms
     }
 
-    fn stays(self, state: &State, lease: &Lease) -> bool {
+    pub(super) fn stays(self, state: &State, lease: &Lease) -> bool {
         !self.expects(due(state, lease))
     }
 
@@ -72,21 +71,6 @@ impl Turnover {
             has_idle |= now > 0;
         }
         has_idle
-    }
-
-    /// The job will be within the limits of its tenants.
-    pub(super) fn frees_quota(self, state: &State, job: &Job, takes: &Amounts, steps: &mut u64) -> bool {
-        state.tenant_chain(job.tenant).filter(|(_, tenant)| tenant.policy.is_bounded()).all(|(id, tenant)| {
-            *steps += state.leases.len() as u64;
-            let mut used = Amounts::default();
-            for lease in state.leases.iter().map(|(_, lease)| &lease.value) {
-                let Some(holder) = state.jobs.get(&lease.task.job) else { continue };
-                if state.tenant_chain(holder.value.tenant).any(|(above, _)| above == id) && self.stays(state, lease) {
-                    used.add(&lease.amounts);
-                }
-            }
-            tenant.hit(id, &used, takes).is_none()
-        })
     }
 }
 

@@ -14,22 +14,23 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use statemachine::record::{Job, Loan, Phase, Wish};
-use statemachine::spec::{AfterKind, Shape};
+use statemachine::record::{Job, Loan, MILLI_PER_GPU, Phase, Wish};
+use statemachine::rules::caps::CapKey;
+use statemachine::spec::{AfterKind, HostResources, Shape};
 use statemachine::state::Index;
 use statemachine::tenants::budget::Budgets;
-use statemachine::{NodeId, State, TaskKey, TenantId};
+use statemachine::{NodeId, State, TaskKey, text};
 
 use crate::placement::forbidden_nodes::without_forbidden;
 use crate::placement::free_resources::PlanNodes;
 use crate::placement::gang_layout::with_nearest_layouts;
 use crate::placement::reservations;
 use crate::plan::cache::Cache;
+use crate::queue::demand::Demand;
 use crate::queue::fair_share::waiting_task;
 use crate::queue::files_quota::FilesQuota;
+use crate::queue::ledger::{Accounts, Beside, Ledger};
 use crate::queue::licenses::current_shortage;
-use crate::queue::quota::{PlannedUsage, never_with_any_type};
-use crate::queue::user_limits::{self, UserLimits};
 use bottleneck::bottleneck;
 use queue_forecast::Forecast;
 use reason::{Reason, id_of};
@@ -59,8 +60,13 @@ pub(crate) fn reason_with(
 /// Clones only what `infeasibility` reads. Submitting and starting jobs barely touches these tables, so those entries
 /// avoid the copy-on-write that a full clone would cause.
 pub fn feasibility_view(state: &State) -> State {
-    let Index { node_by_name, reservation_by_name, lacks, .. } = &state.index;
-    let (node_by_name, reservation_by_name) = (node_by_name.clone(), reservation_by_name.clone());
+    let index = Index {
+        node_by_name: state.index.node_by_name.clone(),
+        reservation_by_name: state.index.reservation_by_name.clone(),
+        gpu_type_by_name: state.index.gpu_type_by_name.clone(),
+        lacks: state.index.lacks.clone(),
+        ..Index::default()
+    };
     State {
         meta: state.meta.clone(),
         nodes: state.nodes.clone(),
@@ -68,7 +74,8 @@ pub fn feasibility_view(state: &State) -> State {
         tenants: state.tenants.clone(),
         reservations: state.reservations.clone(),
         names: state.names.clone(),
-        index: Index { node_by_name, reservation_by_name, lacks: lacks.clone(), ..Index::default() },
+        rules: state.rules.clone(),
+        index,
         ..State::default()
     }
 }
@@ -77,12 +84,12 @@ pub fn feasibility_view(state: &State) -> State {
 pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reason> {
     let (silent_nodes, shape) = (BTreeSet::new(), state.smallest_layout(&job.spec));
     cache.begin(state, &silent_nodes);
-    let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_infeasible);
+    let mut ledger = Ledger::new(state);
+    let hit = ledger.hit_by_shape(state, job, (&shape, cache.fleet.capacity()), Accounts::All, Beside::Started);
+    let of_cap = hit.map(|hit| ledger.reason(state, hit)).filter(Reason::is_infeasible);
     let of_budget = Budgets::default().shortfall(state, job, shape.gpu_milli().into()).map(Reason::Budget);
-    let of_user = user_limits::permanent_hit(state, job, shape.gpu_milli().into());
-    let of_tenant = of_tenant.or(of_user).or(of_budget.filter(Reason::is_infeasible));
     let of_license = || current_shortage(state, &job.spec).filter(Reason::is_infeasible);
-    of_tenant.or_else(|| never_with_any_type(state, job.tenant, &shape)).or_else(of_license).or_else(|| {
+    of_cap.or(of_budget.filter(Reason::is_infeasible)).or_else(of_license).or_else(|| {
         let mut nodes = PlanNodes::new(state, cache.held.clone(), &silent_nodes);
         nodes.set_job(&job.spec);
         Some(with_nearest_layouts(state, &job.spec, &bottleneck(&nodes, cache, &shape)))
@@ -91,16 +98,35 @@ pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reas
     })
 }
 
+/// A warning for a job that blocks more GPUs than it requests, whichever nodes it gets. Whoever asks for whole nodes
+/// knows that.
+pub fn blocked_gpus_warning(state: &State, job: &Job) -> Option<String> {
+    let shape = state.smallest_layout(&job.spec);
+    if shape.host == HostResources::Whole {
+        return None;
+    }
+    let charged_milli = Demand::on_all_nodes(state, &shape).iter().map(|demand| demand.gpu_milli).min()?;
+    // The size of a share may depend on the node, but it is at most one GPU.
+    if charged_milli <= shape.gpu_milli().max(MILLI_PER_GPU) {
+        return None;
+    }
+    Some(format!(
+        "the job counts as {} GPUs instead of {}, because it takes their share of the cores or memory",
+        text::gpus(charged_milli.into()),
+        text::gpus(shape.gpu_milli().into())
+    ))
+}
+
 /// Explains many tasks of one state. Equal shapes are examined once.
 pub struct Explainer<'a> {
     nodes: PlanNodes<'a>,
     cache: &'a mut Cache,
     by_shape: BTreeMap<&'a Shape, Arc<Reason>>,
     budgets: Budgets,
-    user_limits: UserLimits,
+    ledger: Ledger,
     files_quota: FilesQuota,
-    /// Caches the tenant limit that blocks a shape on every node.
-    limits: BTreeMap<(TenantId, &'a Shape), Option<Arc<Reason>>>,
+    /// Caches the cap that blocks a shape on every node.
+    limits: BTreeMap<(CapKey, &'a Shape), Option<Arc<Reason>>>,
     /// The forecast of a whole cycle, which knows the planner's own reasons.
     forecast: Option<Arc<Forecast>>,
 }
@@ -114,7 +140,7 @@ impl<'a> Explainer<'a> {
             cache,
             by_shape: BTreeMap::new(),
             budgets: Budgets::default(),
-            user_limits: UserLimits::default(),
+            ledger: Ledger::new(state),
             files_quota: FilesQuota::new(true),
             limits: BTreeMap::new(),
             forecast: None,
@@ -175,12 +201,12 @@ impl<'a> Explainer<'a> {
         if let Some(reason) = self.files_quota.hit(state, key, job) {
             return Some(reason);
         }
-        if let Some(reason) = self.user_limits.hit(state, job, shape.gpu_milli().into(), 0) {
-            return Some(Arc::new(reason));
-        }
-        let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, shape);
-        if let Some(reason) = of_tenant.or_else(|| never_with_any_type(state, job.tenant, shape)) {
-            return Some(Arc::new(reason));
+        for (accounts, beside) in [(Accounts::PerUser, Beside::Promised), (Accounts::Shared, Beside::Started)] {
+            if let Some(hit) =
+                self.ledger.hit_by_shape(state, job, (shape, self.cache.fleet.capacity()), accounts, beside)
+            {
+                return Some(Arc::new(self.ledger.reason(state, hit)));
+            }
         }
         if let Some(reason) = current_shortage(state, spec) {
             return Some(Arc::new(reason));
@@ -199,10 +225,12 @@ impl<'a> Explainer<'a> {
             Arc::new(with_nearest_layouts(state, spec, &reason))
         };
         let reason = self.by_shape.entry(shape).or_insert_with(explained).clone();
-        let hit =
-            || PlannedUsage::default().hit_on_all_nodes(state, job.tenant, &state.smallest_layout(spec)).map(Arc::new);
+        let cap_on_all_nodes = || {
+            let hit = self.ledger.hit_on_all_nodes(state, job, &state.smallest_layout(spec))?;
+            Some(Arc::new(self.ledger.reason(state, hit)))
+        };
         if reason.ends_with_time()
-            && let Some(limit) = self.limits.entry((job.tenant, shape)).or_insert_with(hit)
+            && let Some(limit) = self.limits.entry((job.cap_key(), shape)).or_insert_with(cap_on_all_nodes)
         {
             return Some(limit.clone());
         }

@@ -1,5 +1,5 @@
-//! Finds the nodes on which a job alone would exceed its tenant's limits or budget. A job's GPU type, its default cores
-//! and memory, and the size of a share by memory all depend on the node.
+//! Finds the nodes on which a job alone would exceed a cap or its tenant's budget. A job's GPU type, its default cores
+//! and memory, the GPUs that it blocks and the size of a share by memory all depend on the node.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,9 @@ use super::free_resources::PlanNodes;
 use crate::explain::bottleneck::bottleneck;
 use crate::explain::reason::Reason;
 use crate::plan::cache::Cache;
-use crate::plan::cycle::Cycle;
-use crate::queue::quota::{GangDemand, PlannedUsage, demands_on, is_bounded};
+use crate::plan::cycle::{Cycle, cap_group};
+use crate::queue::demand::Demand;
+use crate::queue::ledger::{Accounts, Beside, Ledger};
 
 /// The shape without the forbidden nodes, or the limit that leaves too few others. `None` if no node is forbidden.
 /// `nodes` must be set to the job.
@@ -39,16 +40,19 @@ fn without_forbidden_for(
     shape: &Shape,
     alike: u16,
 ) -> Option<Result<Shape, Reason>> {
-    let (state, mut budgets) = (nodes.state, Budgets::default());
-    if !is_bounded(state, job.tenant) && shape.gpu_share().is_none() {
+    let state = nodes.state;
+    let mut budgets = Budgets::default();
+    let mut ledger = Ledger::new(state);
+    if !ledger.has_accounts(state, job, Accounts::All) && budgets.lowest(state, job.tenant).is_none() {
         return None;
     }
     let part = Shape { nodes: alike, ..shape.clone() };
     let (mut limits, mut narrowed) = (BTreeMap::new(), shape.clone());
     for (_, node) in state.nodes.iter().filter(|(id, node)| nodes.is_open(**id) && shape.allows(&node.value)) {
-        let is_over =
-            |demand| limits.entry(demand).or_insert_with(|| exceeded(state, &mut budgets, job, demand)).is_some();
-        let mut demands = demands_on(&node.value, &part).peekable();
+        let is_over = |demand| {
+            limits.entry(demand).or_insert_with(|| exceeded(state, &mut ledger, &mut budgets, job, demand)).is_some()
+        };
+        let mut demands = Demand::on_node(state, &node.value, &part).into_iter().peekable();
         if demands.peek().is_some() && demands.all(is_over) {
             narrowed.node_selector.get_or_insert_default().without.insert(node.value.name.clone());
         }
@@ -57,17 +61,16 @@ fn without_forbidden_for(
     Some(if bottleneck(nodes, cache, &narrowed).is_infeasible() { Err(limit) } else { Ok(narrowed) })
 }
 
-fn exceeded(state: &State, budgets: &mut Budgets, job: &Job, demand: GangDemand) -> Option<Reason> {
-    let (_, gpu_milli, ..) = demand;
-    let quota = PlannedUsage::default().hit_by_all(state, job.tenant, [demand].into_iter());
-    let budget = budgets.shortfall(state, job, gpu_milli.into()).map(Reason::Budget);
+fn exceeded(state: &State, ledger: &mut Ledger, budgets: &mut Budgets, job: &Job, demand: Demand) -> Option<Reason> {
+    let quota = ledger.hit(state, job, &demand, Accounts::All, Beside::Started).map(|hit| ledger.reason(state, hit));
+    let budget = budgets.shortfall(state, job, demand.gpu_milli.into()).map(Reason::Budget);
     quota.into_iter().chain(budget).find(Reason::is_infeasible)
 }
 
 impl<'a> Cycle<'a> {
     /// `sizes` without the forbidden nodes, if there are any and the others suffice.
     pub(crate) fn permitted_sizes(&mut self, job: &'a Job, sizes: &'a [Shape]) -> Option<&'a [Shape]> {
-        let key = (self.nodes.inside(), job.tenant, job.spec.limit_ms, sizes, Default::default());
+        let key = (self.nodes.inside(), cap_group(job), job.spec.limit_ms, sizes, Default::default());
         let narrowed = match self.narrowed.get(&key) {
             Some(known) => *known,
             None => {

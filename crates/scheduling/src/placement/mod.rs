@@ -2,6 +2,7 @@
 
 pub(crate) mod allocations;
 pub(crate) mod candidates;
+pub(crate) mod capped_types;
 pub(crate) mod forbidden_nodes;
 pub(crate) mod fragmentation;
 pub(crate) mod free_resources;

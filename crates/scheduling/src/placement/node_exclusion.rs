@@ -5,12 +5,11 @@
 use statemachine::jobs::node_exclusion::Exclusions;
 use statemachine::record::Job;
 use statemachine::spec::Shape;
-use statemachine::{JobId, NodeId, TenantId};
+use statemachine::{JobId, NodeId};
 
 use crate::explain::bottleneck::bottleneck;
 use crate::explain::reason::Reason;
-use crate::plan::cycle::Cycle;
-use crate::queue::quota::PlannedUsage;
+use crate::plan::cycle::{Cycle, cap_group};
 
 impl<'a> Cycle<'a> {
     /// The shapes that are tried for a job, the largest first.
@@ -31,7 +30,7 @@ impl<'a> Cycle<'a> {
             0 => u64::MAX,
             limit_ms => state.meta.clock_ms.saturating_add(limit_ms).saturating_add(job.spec.kill_grace_ms),
         };
-        let key = (self.nodes.inside(), job.tenant, end_ms, sizes, exclusions.clone());
+        let key = (self.nodes.inside(), cap_group(job), end_ms, sizes, exclusions.clone());
         if let Some(narrowed) = self.narrowed.get(&key) {
             return narrowed;
         }
@@ -42,7 +41,7 @@ impl<'a> Cycle<'a> {
             [of_suspects.as_slice(), of_losses, of_array, of_retry.as_slice()].into_iter().filter(|it| !it.is_empty())
         {
             let more = [excluded.as_slice(), kind].concat();
-            if let Some(fewer) = self.without(job.tenant, end_ms, sizes, &more) {
+            if let Some(fewer) = self.without(job, end_ms, sizes, &more) {
                 (narrowed, excluded) = (fewer, more);
             }
         }
@@ -60,7 +59,7 @@ impl<'a> Cycle<'a> {
 
     /// The shapes without these nodes, if the smallest could run on others once they are free. Those that are
     /// reserved before `end_ms` don't count: the job might wait for months.
-    fn without(&mut self, tenant: TenantId, end_ms: u64, sizes: &[Shape], nodes: &[NodeId]) -> Option<&'a [Shape]> {
+    fn without(&mut self, job: &Job, end_ms: u64, sizes: &[Shape], nodes: &[NodeId]) -> Option<&'a [Shape]> {
         let state = self.nodes.state;
         let mut sizes = sizes.to_vec();
         for shape in &mut sizes {
@@ -73,9 +72,8 @@ impl<'a> Cycle<'a> {
         let smallest = &smallest;
         let reason = bottleneck(&self.nodes, self.cache, smallest);
         self.steps += self.cache.fleet.scan_cost(smallest);
-        let quota = || PlannedUsage::default().hit_on_all_nodes(state, tenant, smallest);
-        let could_run =
-            (reason == Reason::Soon || reason.ends_with_time()) && quota().is_none_or(|hit| !hit.is_infeasible());
+        let could_run = (reason == Reason::Soon || reason.ends_with_time())
+            && self.ledger.hit_on_all_nodes(state, job, smallest).is_none_or(|hit| !hit.is_permanent());
         could_run.then(|| self.layouts.store(sizes.into()))
     }
 }

@@ -295,7 +295,7 @@ impl Fleet {
     fn count(&mut self, node: Option<&Node>, is_new: bool) {
         let Some(node) = node else { return };
         let total = NodeCapacity::from_node(node);
-        let mut has = Amounts { gpu_milli: BTreeMap::new(), cores: total.cores, mem_mib: total.mem_mib };
+        let mut has = Amounts { cores: total.cores, mem_mib: total.mem_mib, ..Amounts::default() };
         node.gpus.iter().for_each(|gpu| *has.gpu_milli.entry(gpu.gpu_type).or_default() += MILLI_PER_GPU);
         let present: BTreeSet<GpuTypeId> =
             node.gpus.iter().filter(|gpu| gpu.is_present()).map(|gpu| gpu.gpu_type).collect();

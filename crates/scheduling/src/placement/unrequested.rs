@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use statemachine::command::PlacementPart;
 use statemachine::nodes::fit::{self, cores_of};
 use statemachine::record::{Job, Node};
+use statemachine::rules::caps::{Held, QuotaHit, Resource};
 use statemachine::spec::{HostResources, Shape};
-use statemachine::tenants::quota::{Amounts, QuotaHit, Resource};
-use statemachine::{GpuTypeId, State, TaskKey};
+use statemachine::tenants::quota::Amounts;
+use statemachine::{GpuTypeId, State};
 
 use crate::plan::cycle::Cycle;
-use crate::queue::quota::is_bounded;
+use crate::queue::ledger::{Accounts, Beside};
 use crate::topology::gpu_selection::GpuRequest;
 
 /// Gives up unrequested cores and memory, so that a gang's parts are even and `exceeded` finds no limit on them. Parts
@@ -20,7 +21,7 @@ pub(crate) fn trim(
     state: &State,
     shape: &Shape,
     parts: &mut [PlacementPart],
-    exceeded: impl Fn(&[PlacementPart]) -> Option<QuotaHit>,
+    mut exceeded: impl FnMut(&[PlacementPart]) -> Option<QuotaHit>,
 ) {
     if shape.host == HostResources::Exact {
         return;
@@ -70,7 +71,7 @@ fn give_up_excess(state: &State, shape: &Shape, parts: &mut [PlacementPart], hit
                 part.mem_mib -= mem_mib;
                 has_shrunk |= mem_mib > 0;
             }
-            Resource::Gpus | Resource::GpusOf(_) | Resource::UserGpus(_) | Resource::UserJobs(_) => {}
+            Resource::Gpus | Resource::GpusOf(_) | Resource::Jobs => {}
         }
     }
     has_shrunk
@@ -125,42 +126,33 @@ impl Cycle<'_> {
         if shape.host == HostResources::Exact {
             return;
         }
-        let (state, tenant) = (self.nodes.state, job.tenant);
-        let has_limits = is_bounded(state, tenant);
-        trim(state, shape, parts, |parts| if has_limits { self.quota_hit(job, parts, until_ms) } else { None });
+        let beside = Beside::AllUntil(until_ms);
+        trim(self.nodes.state, shape, parts, |parts| self.cap_hit_by(job, parts, Accounts::All, beside));
         if let Some(all) = self.with_all_gpus(shape, parts)
-            && self.quota_hit(job, &all, until_ms).is_none()
+            && self.cap_hit_by(job, &all, Accounts::All, beside).is_none()
             && self.over_budget(job, &all).is_none()
-            && self.over_user_limit(job, &all).is_none()
         {
             *parts = all;
         }
     }
 
-    fn quota_hit(&self, job: &Job, parts: &[PlacementPart], until_ms: u64) -> Option<QuotaHit> {
-        let state = self.nodes.state;
-        let asks = state.amounts_of(parts.iter().map(PlacementPart::takes));
-        let now = state.quota_hit(job.tenant, &asks, self.promised.by_tenant());
-        now.or_else(|| self.quota_headroom.hit(state, job.tenant, &asks, until_ms))
-    }
-
     /// Like `adjust_unrequested`, for a task that starts on its claim. It preempted only for what it requested, and
     /// the limits count that much already.
-    pub(crate) fn fill_claimed_nodes(&mut self, task: TaskKey, job: &Job, parts: &mut Vec<PlacementPart>) {
+    pub(crate) fn fill_claimed_nodes(&mut self, job: &Job, parts: &mut Vec<PlacementPart>) {
         let state = self.nodes.state;
         if job.spec.shape.host != HostResources::Whole {
             return;
         }
         let Some(shape) = job.spec.shape_of(parts.len(), job.spec.shape.gpus() as usize) else { return };
         let Some(all) = self.with_all_gpus(&shape, parts) else { return };
-        let claimed_milli = state.amounts_of(parts.iter().map(PlacementPart::takes)).all_milli();
+        let claimed = state.amounts_of(parts.iter().map(PlacementPart::takes));
         let takes = state.amounts_of(all.iter().map(PlacementPart::takes));
-        let added_milli = takes.all_milli().saturating_sub(claimed_milli);
-        if state.quota_hit(job.tenant, &takes, &state.kept_for_others(task)).is_none()
-            && self.planned.hit_by(state, job.tenant, &all).is_none()
-            && self.budgets.claim_shortfall(state, job, takes.all_milli(), claimed_milli).is_none()
-            && self.user_limits.add_gpus(state, job, added_milli)
-        {
+        let mut added = Held { amounts: takes.clone(), jobs: 0 };
+        added.amounts.take(&claimed);
+        let added_milli = takes.charged_milli().saturating_sub(claimed.charged_milli());
+        // GPUs that it was charged for as blocked ones add nothing.
+        let fits = added_milli == 0 || self.ledger.hit(state, job, &added, Accounts::All, Beside::Promised).is_none();
+        if fits && self.budgets.claim_shortfall(state, job, takes.charged_milli(), claimed.charged_milli()).is_none() {
             self.budgets.commit(state, job, added_milli);
             *parts = all;
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use statemachine::jobs::node_exclusion::Exclusions;
 use statemachine::nodes::selector::Selector;
+use statemachine::record::RuleSet;
 use statemachine::spec::Shape;
 use statemachine::tenants::budget::Budgets;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
@@ -15,18 +16,18 @@ use crate::backfill::gpu_availability::GpuAvailability;
 use crate::backfill::guarantee_headroom::GuaranteeHeadroom;
 use crate::backfill::guaranteed_demand::GuaranteedDemand;
 use crate::backfill::held_starts::RecordedStart;
-use crate::backfill::quota_headroom::QuotaHeadroom;
 use crate::explain::reason::{ClosestNode, Reason, Requirements, UnavailableNodes};
 use crate::placement::candidates::Candidates;
 use crate::placement::free_resources::PlanNodes;
 use crate::placement::gang_layout::{CycleLayouts, ShapeArena};
 use crate::preemption::victims::PreemptibleLeases;
+use crate::queue::demand::Demand;
 use crate::queue::fair_share::{ArrayStarts, Position, waiting_task};
 use crate::queue::files_quota::FilesQuota;
+use crate::queue::ledger::Ledger;
 use crate::queue::licenses::Licenses;
 use crate::queue::quota::PlannedUsage;
 use crate::queue::tenant_queue::Carryover;
-use crate::queue::user_limits::UserLimits;
 
 /// The limits and the starting point of a cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +85,7 @@ pub(crate) struct Cycle<'a> {
     pub nodes: PlanNodes<'a>,
     pub layouts: CycleLayouts<'a>,
     pub narrowed: Narrowed<'a>,
+    pub typed: TypedSizes<'a>,
     pub cache: &'a mut Cache,
     /// Candidate nodes by reservation, shape and bar (see `PlanNodes::bar`).
     pub candidates: BTreeMap<(ReservationScope, &'a Shape, u64), Candidates<'a>>,
@@ -95,8 +97,9 @@ pub(crate) struct Cycle<'a> {
     pub planned: PlannedUsage,
     /// `planned`, plus the resources held for preempting tasks.
     pub promised: PlannedUsage,
-    /// The quota reserved for planned starts.
-    pub quota_headroom: QuotaHeadroom,
+    pub ledger: Ledger,
+    /// Caches `Demand::on_all_nodes`.
+    pub demands: BTreeMap<&'a Shape, Vec<Demand>>,
     pub guarantee_headroom: GuaranteeHeadroom,
     /// A job that this cycle has not reached yet, and the nodes held idle for it.
     pub idling: Option<(JobId, VecDeque<NodeId>)>,
@@ -107,7 +110,6 @@ pub(crate) struct Cycle<'a> {
     pub licenses: Licenses,
     /// The balances after this plan's placements, preemptions and planned starts.
     pub budgets: Budgets,
-    pub user_limits: UserLimits,
     pub files_quota: FilesQuota,
     pub pools: BTreeMap<Pool, PoolAttempts<'a>>,
     pub availability: GpuAvailability,
@@ -165,8 +167,8 @@ impl<'a> PlacementKey<'a> {
 }
 
 /// Identifies tasks that would choose the same victims: reservation, shape, time limit (if there are reservations),
-/// tenant, whether its class preempts, and its class's value and its priority if it may take a time slice.
-pub(crate) type PreemptionKey<'a> = (ReservationScope, &'a Shape, Option<u64>, TenantId, bool, Option<(i32, i32)>);
+/// caps, whether its class preempts, and its class's value and its priority if it may take a time slice.
+pub(crate) type PreemptionKey<'a> = (ReservationScope, &'a Shape, Option<u64>, CapGroup, bool, Option<(i32, i32)>);
 
 /// Tasks that wait for the same nodes: reservation, whether they need no GPUs, accepted types, the nodes that the
 /// user selected, if any.
@@ -238,13 +240,15 @@ impl<'a> Cycle<'a> {
             nodes: PlanNodes::new(state, cache.held.clone(), silent_nodes),
             layouts: CycleLayouts::on(arena),
             narrowed: Narrowed::new(),
+            typed: TypedSizes::new(),
             cache,
             candidates: BTreeMap::new(),
             failed: BTreeMap::new(),
             lacks: BTreeMap::new(),
             planned: PlannedUsage::default(),
             promised: PlannedUsage::default(),
-            quota_headroom: QuotaHeadroom::default(),
+            ledger: Ledger::new(state).with_brief_reasons(limits.in_brief),
+            demands: BTreeMap::new(),
             guarantee_headroom: GuaranteeHeadroom::default(),
             idling: limits
                 .carryover
@@ -255,7 +259,6 @@ impl<'a> Cycle<'a> {
             unreserved,
             licenses: Licenses::default(),
             budgets: Budgets::default(),
-            user_limits: UserLimits::default(),
             files_quota: FilesQuota::new(!limits.in_brief),
             pools: BTreeMap::new(),
             availability: GpuAvailability::default(),
@@ -313,4 +316,14 @@ impl BriefReasons {
 }
 
 /// Caches the shapes from which a cycle has excluded nodes, keyed by every input of that exclusion.
-pub(crate) type Narrowed<'a> = BTreeMap<(ReservationScope, TenantId, u64, &'a [Shape], Exclusions), &'a [Shape]>;
+pub(crate) type Narrowed<'a> = BTreeMap<(ReservationScope, CapGroup, u64, &'a [Shape], Exclusions), &'a [Shape]>;
+
+/// Caches sizes with fewer GPU types; `None` if no nodes could run those.
+pub(crate) type TypedSizes<'a> = BTreeMap<(ReservationScope, &'a [Shape], Vec<GpuTypeId>), Option<&'a [Shape]>>;
+
+/// Identifies jobs that have the same limits and the same shared accounts.
+pub(crate) type CapGroup = (TenantId, RuleSet);
+
+pub(crate) fn cap_group(job: &statemachine::record::Job) -> CapGroup {
+    (job.tenant, job.cap_key().rules)
+}

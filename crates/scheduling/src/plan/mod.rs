@@ -11,7 +11,7 @@
 //! - No start relies on GPUs that other tenants will keep using within their guarantees (`guaranteed_demand`).
 //! - A job without a time limit does not overtake a job of its tenant and priority that has a planned start
 //!   (`tenant_queue`), because that start would become unknown.
-//! - Quota (`quota_headroom`, `user_limits`), licenses (`licenses`) and room within a guarantee (`guarantee_headroom`)
+//! - Caps (`cap_reservations`), licenses (`licenses`) and room within a guarantee (`guarantee_headroom`)
 //!   are reserved likewise for the first job that they block.
 //!
 //! An operator's reservation keeps its nodes for its own jobs (`reservations`). Other jobs start there only if they
@@ -37,6 +37,7 @@ use statemachine::command::{PlacementPart, TaskPlacement};
 use statemachine::jobs::preemption::MAX_ARRAY_CLAIMS;
 use statemachine::nodes::fit;
 use statemachine::record::{Claim, Job, Task};
+use statemachine::rules::caps::{Held, QuotaHit};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::state::QueueKey;
 use statemachine::tenants::quota::Amounts;
@@ -49,14 +50,16 @@ use crate::explain::requirements::requirements_of;
 use crate::explain::unplaced::reason_for_job;
 use crate::placement::allocations::lease_end_ms;
 use crate::placement::candidates::{Candidates, is_still_unplaceable};
+use crate::placement::capped_types::Sizes;
 use crate::placement::gang_layout::ShapeArena;
 use crate::placement::reservations;
 use crate::preemption::victims::{self, EarlierDecisions, PreemptibleLeases};
 use crate::queue::fair_share::{Order, OrderContext, waiting_task};
+use crate::queue::ledger::{Accounts, Beside};
 pub use crate::queue::tenant_queue::Carryover;
 pub use cache::Cache;
 pub use cycle::Limits;
-use cycle::{Cycle, PlacementKey};
+use cycle::{Cycle, PlacementKey, cap_group};
 pub use outcome::{Plan, PlannedStart};
 
 /// Maximum number of tasks for which one cycle preempts. The next cycle sees the effect.
@@ -168,13 +171,14 @@ impl<'a> Cycle<'a> {
         let claimant = self.claimant(task, job)?;
         self.nodes.set_job(&job.spec);
         let sizes = self.sizes_of(task.job, job);
+        let sizes = self.within_type_caps(job, sizes);
         self.try_sizes(task, claimant, job, sizes)
     }
 
     /// Starts the largest of the job's `sizes` that fits. Otherwise records why the task waits for the smallest, and
     /// preempts or reserves for that one.
-    fn try_sizes(&mut self, task: TaskKey, claimant: TaskKey, job: &'a Job, sizes: &'a [Shape]) -> Option<Amounts> {
-        let (smallest, larger) = sizes.split_last()?;
+    fn try_sizes(&mut self, task: TaskKey, claimant: TaskKey, job: &'a Job, sizes: Sizes<'a>) -> Option<Amounts> {
+        let (smallest, larger) = sizes.to_place.split_last()?;
         if let Some(reason) = self.blocked_before_placement(task, job, smallest) {
             self.plan.reasons.push((task, reason));
             return None;
@@ -190,25 +194,23 @@ impl<'a> Cycle<'a> {
             Err(reason) => reason,
         };
         if refusals.is_forbidden_there
-            && let Some(permitted) = self.permitted_sizes(job, sizes)
+            && let Some(to_place) = self.permitted_sizes(job, sizes.to_place)
         {
-            return self.try_sizes(task, claimant, job, permitted);
+            return self.try_sizes(task, claimant, job, Sizes { to_place, ..sizes });
         }
         let is_held = self.is_start_held(task.job);
-        if reason.preemption_may_help()
-            && !is_held
-            && let Some(preempting) = self.try_preempt(claimant, job, smallest)
-        {
-            self.plan.reasons.push((task, Arc::new(preempting)));
-            return None;
+        if reason.preemption_may_help() && !is_held {
+            let mut shapes = std::iter::once(smallest).chain(sizes.to_preempt_for);
+            if let Some(preempting) = shapes.find_map(|shape| self.try_preempt(claimant, job, shape)) {
+                self.plan.reasons.push((task, Arc::new(preempting)));
+                return None;
+            }
         }
-        if reason.ends_with_time() && !is_held {
-            self.reserve_start_or_headroom(task, job, smallest);
-        } else if let Reason::Quota { hit, .. } = &*reason
-            && !refusals.is_quota_reserved
-            && hit.what.user().is_none()
-        {
-            self.reserve_quota(task, job, smallest, hit);
+        match &*reason {
+            _ if reason.ends_with_time() && !is_held => self.reserve_start_or_headroom(task, job, smallest),
+            Reason::Quota { hit, .. } if !hit.account.is_shared() => self.reserve_user_caps(job, smallest, hit),
+            Reason::Quota { hit, .. } if !refusals.is_quota_reserved => self.reserve_caps(task, job, smallest, hit),
+            _ => {}
         }
         let state = self.nodes.state;
         let reason = reason_for_job(state, job, self.layouts.reason_as_requested(state, &job.spec, reason));
@@ -233,12 +235,10 @@ impl<'a> Cycle<'a> {
             }
             return Some(reason);
         }
-        // No nodes are reserved and nothing is preempted for a job that its user's limit blocks.
-        if let Some(reason) = self.user_limits.hit(state, job, shape.gpu_milli().into(), self.nodes.room_until(spec)) {
-            if let Reason::Quota { hit, .. } = &reason {
-                self.reserve_user_limit(job, shape, hit);
-            }
-            return Some(Arc::new(reason));
+        // No nodes are reserved and nothing is preempted for a job that its user's cap blocks.
+        if let Some(hit) = self.user_cap_on_shape(job, shape) {
+            self.reserve_user_caps(job, shape, &hit);
+            return Some(Arc::new(self.ledger.reason(state, hit)));
         }
         if let Some(reason) = self.licenses.lack(&self.nodes, spec) {
             self.reserve_licenses(task, job, shape);
@@ -257,10 +257,10 @@ impl<'a> Cycle<'a> {
         size: &'a Shape,
         refusals: &mut Refusals,
     ) -> Option<Result<TaskPlacement, Arc<Reason>>> {
-        let (state, tenant) = (self.nodes.state, job.tenant);
-        let over_type_quota = || self.planned.hit_by_types(state, tenant, size, self.cache.fleet.capacity());
-        if let Some(reason) = self.planned.hit_by_shape(state, tenant, size).or_else(over_type_quota) {
-            return Some(Err(Arc::new(reason)));
+        let state = self.nodes.state;
+        let capacity = self.cache.fleet.capacity();
+        if let Some(hit) = self.ledger.hit_by_shape(state, job, (size, capacity), Accounts::Shared, Beside::Started) {
+            return Some(Err(Arc::new(self.ledger.reason(state, hit))));
         }
         let until_ms = self.nodes.room_until(&job.spec);
         let bar = self.nodes.bar(until_ms);
@@ -277,13 +277,13 @@ impl<'a> Cycle<'a> {
         self.adjust_unrequested(job, size, &mut place.parts, until_ms);
         let over_limit = self
             .over_budget(job, &place.parts)
-            .or_else(|| self.over_user_limit(job, &place.parts))
-            .or_else(|| self.promised.hit_by(state, tenant, &place.parts));
+            .or_else(|| self.over_user_caps(job, &place.parts))
+            .or_else(|| self.over_caps(job, &place.parts, Accounts::Shared, Beside::Promised));
         if let Some(reason) = over_limit {
             refusals.is_forbidden_there |= reason.is_infeasible();
             return Some(Err(Arc::new(reason)));
         }
-        if let Some(reason) = self.quota_headroom.hit_by(state, tenant, &place.parts, until_ms) {
+        if let Some(reason) = self.over_caps(job, &place.parts, Accounts::Shared, Beside::Reserved(until_ms)) {
             refusals.is_quota_reserved = true;
             return Some(Err(Arc::new(reason)));
         }
@@ -295,12 +295,12 @@ impl<'a> Cycle<'a> {
         let (state, tenant, spec) = (self.nodes.state, job.tenant, &job.spec);
         let (_, end) = self.nodes.length_of(spec);
         let until_ms = self.nodes.room_until(spec);
-        let takes = self.planned.add(state, tenant, &place.parts);
-        self.budgets.commit(state, job, takes.all_milli());
-        self.user_limits.take(state, job, takes.all_milli(), until_ms);
-        self.promised.add(state, tenant, &place.parts);
-        self.coming.add(state, tenant, &place.parts);
-        self.quota_headroom.add(state, tenant, &takes, until_ms);
+        let takes = state.amounts_of(place.parts.iter().map(PlacementPart::takes));
+        self.budgets.commit(state, job, takes.charged_milli());
+        self.ledger.start(state, job, &takes, until_ms);
+        for usage in [&mut self.planned, &mut self.promised, &mut self.coming] {
+            usage.add(state, tenant, &takes);
+        }
         self.licenses.take(&self.nodes, spec);
         self.guarantee_headroom.take(tenant, takes.gpu_milli.values().sum(), until_ms);
         for part in &place.parts {
@@ -318,15 +318,42 @@ impl<'a> Cycle<'a> {
         let state = self.nodes.state;
         self.budgets.lowest(state, job.tenant)?;
         let takes = state.amounts_of(parts.iter().map(PlacementPart::takes));
-        self.budgets.shortfall(state, job, takes.all_milli()).map(Reason::Budget)
+        self.budgets.shortfall(state, job, takes.charged_milli()).map(Reason::Budget)
     }
 
-    /// Like `over_budget`, for the limits per user.
-    pub(crate) fn over_user_limit(&mut self, job: &Job, parts: &[PlacementPart]) -> Option<Reason> {
+    /// The cap of its user that keeps the job from starting now on any nodes.
+    fn user_cap_on_shape(&mut self, job: &Job, shape: &Shape) -> Option<QuotaHit> {
         let state = self.nodes.state;
-        state.user_limiting_tenants(job.tenant).next()?;
-        let takes = state.amounts_of(parts.iter().map(PlacementPart::takes));
-        self.user_limits.hit(state, job, takes.all_milli(), self.nodes.room_until(&job.spec))
+        if !self.ledger.has_accounts(state, job, Accounts::PerUser) {
+            return None;
+        }
+        let beside = Beside::AllUntil(self.nodes.room_until(&job.spec));
+        self.ledger.hit_by_shape(state, job, (shape, self.cache.fleet.capacity()), Accounts::PerUser, beside)
+    }
+
+    /// Like `over_budget`, for the caps of the job's user.
+    fn over_user_caps(&mut self, job: &Job, parts: &[PlacementPart]) -> Option<Reason> {
+        self.over_caps(job, parts, Accounts::PerUser, Beside::AllUntil(self.nodes.room_until(&job.spec)))
+    }
+
+    fn over_caps(&mut self, job: &Job, parts: &[PlacementPart], accounts: Accounts, beside: Beside) -> Option<Reason> {
+        let hit = self.cap_hit_by(job, parts, accounts, beside)?;
+        Some(self.ledger.reason(self.nodes.state, hit))
+    }
+
+    pub(crate) fn cap_hit_by(
+        &mut self,
+        job: &Job,
+        parts: &[PlacementPart],
+        accounts: Accounts,
+        beside: Beside,
+    ) -> Option<QuotaHit> {
+        let state = self.nodes.state;
+        if !self.ledger.has_accounts(state, job, accounts) {
+            return None;
+        }
+        let takes = Held::of_job(state.amounts_of(parts.iter().map(PlacementPart::takes)));
+        self.ledger.hit(state, job, &takes, accounts, beside)
     }
 
     /// The task to preempt for; `None` if it already has a claim. For an array, the first task without one.
@@ -387,20 +414,15 @@ impl<'a> Cycle<'a> {
             let Some((job, record)) = waiting_task(state, *task) else { continue };
             let is_array = state.has_many_claims(task.job);
             let (tenant, spec) = (job.tenant, &job.spec);
-            let parts = self.free_parts(*task, claim, spec);
-            let claimed_milli = claim.amounts.all_milli();
-            let parts =
-                parts.filter(|_| self.budgets.claim_shortfall(state, job, claimed_milli, claimed_milli).is_none());
-            let parts = parts.filter(|_| self.user_limits.served_claims.hit(state, job, claimed_milli).is_none());
-            let parts = parts.filter(|_| self.licenses.lack(&self.nodes, spec).is_none());
-            match parts.filter(|parts| self.planned.hit_by(state, tenant, parts).is_none()) {
+            match self.startable_parts(*task, job, claim) {
                 Some(mut parts) => {
-                    self.fill_claimed_nodes(*task, job, &mut parts);
+                    self.fill_claimed_nodes(job, &mut parts);
                     let (_, end) = self.nodes.length_of(spec);
-                    let takes = self.planned.add(state, tenant, &parts);
+                    let takes = state.amounts_of(parts.iter().map(PlacementPart::takes));
                     order.placed(tenant, &takes);
-                    self.promised.add(state, tenant, &parts);
-                    self.user_limits.served_claims.add(state, job, takes.all_milli());
+                    self.planned.add(state, tenant, &takes);
+                    self.promised.add(state, tenant, &takes);
+                    self.ledger.start_on_claim(state, job, &takes, &claim.amounts);
                     self.licenses.take(&self.nodes, spec);
                     parts.iter().for_each(|part| self.nodes.take_claimed(part, end, tenant));
                     let mut task = *task;
@@ -428,13 +450,23 @@ impl<'a> Cycle<'a> {
                     if let Some(first) = first {
                         self.guarantee_headroom.keep(tenant, HeadroomCause::Claimed, HeadJob { start_ms, ..first });
                     }
-                    self.promised.add(state, tenant, &claim.parts);
+                    self.promised.add(state, tenant, &claim.amounts);
                     let (start_ms, parts) = (state.meta.clock_ms, claim.parts.clone());
                     self.licenses.keep(&self.nodes, (task.job, spec), (start_ms, false));
                     self.plan.planned_starts.push(PlannedStart { task: *task, start_ms, parts, victims: Vec::new() });
                 }
             }
         }
+    }
+
+    /// The parts of a claim, if they are free and no limit keeps its task from starting.
+    fn startable_parts(&mut self, task: TaskKey, job: &Job, claim: &Claim) -> Option<Vec<PlacementPart>> {
+        let parts = self.free_parts(task, claim, &job.spec)?;
+        let claimed_milli = claim.amounts.charged_milli();
+        let is_allowed = self.budgets.claim_shortfall(self.nodes.state, job, claimed_milli, claimed_milli).is_none()
+            && self.licenses.lack(&self.nodes, &job.spec).is_none()
+            && self.cap_hit_by(job, &parts, Accounts::All, Beside::Started).is_none();
+        is_allowed.then_some(parts)
     }
 
     /// The parts of a claim, if all of them are free.
@@ -470,13 +502,17 @@ impl<'a> Cycle<'a> {
         let length_ms = if state.reservations.is_empty() { None } else { spec.length_ms() };
         let priority = state.preemption_priority(job);
         let turn_at = state.may_take_turn(task, job).then(|| (state.class_value(job), priority));
-        let key = (self.nodes.inside(), shape, length_ms, tenant, state.preempts_by_class(job), turn_at);
+        let key = (self.nodes.inside(), shape, length_ms, cap_group(job), state.preempts_by_class(job), turn_at);
         if self.hopeless.get(&key).is_some_and(|highest| priority <= *highest) {
             return None;
         }
         let open = self.open.get_or_insert_with(|| PreemptibleLeases::new(state, &mut self.steps));
         self.plan.preempts_from = open.next_ms;
-        let before = EarlierDecisions { victims: &self.victims, coming: self.coming.by_tenant() };
+        let before = EarlierDecisions {
+            victims: &self.victims,
+            coming: self.coming.by_tenant(),
+            in_accounts: self.ledger.coming(),
+        };
         let request = (task, spec, shape);
         let preempt = victims::choose_victims(&self.nodes, self.cache, (open, before), request, &mut self.steps);
         let Some(preempt) = preempt else {
@@ -489,8 +525,7 @@ impl<'a> Cycle<'a> {
         if self.turn_overtakes(job, &preempt) || self.starts_by_reclaim(task, job) {
             return None;
         }
-        if let Some(reason) =
-            self.over_budget(job, &preempt.parts).or_else(|| self.over_user_limit(job, &preempt.parts))
+        if let Some(reason) = self.over_budget(job, &preempt.parts).or_else(|| self.over_user_caps(job, &preempt.parts))
         {
             return Some(reason);
         }
@@ -498,10 +533,11 @@ impl<'a> Cycle<'a> {
             self.reserve_headroom(tenant, HeadroomCause::Clearing, first);
         }
         self.victims.extend(&preempt.victims);
-        self.promised.add(state, tenant, &preempt.parts);
-        let takes = self.coming.add(state, tenant, &preempt.parts);
-        self.budgets.commit(state, job, takes.all_milli());
-        self.user_limits.take(state, job, takes.all_milli(), u64::MAX);
+        let takes = state.amounts_of(preempt.parts.iter().map(PlacementPart::takes));
+        self.promised.add(state, tenant, &takes);
+        self.coming.add(state, tenant, &takes);
+        self.budgets.commit(state, job, takes.charged_milli());
+        self.ledger.promise(state, job, &takes);
         self.licenses.keep(&self.nodes, (task.job, spec), (state.meta.clock_ms, false));
         let until_ms = self.room_until_ms(job);
         preempt.parts.iter().for_each(|part| self.nodes.reserve_claim(part, until_ms, true));

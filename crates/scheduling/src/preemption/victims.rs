@@ -20,11 +20,13 @@ use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::command::{PlacementPart, Preempt};
-use statemachine::jobs::preemption::{Headroom, PreemptionRights, Reach};
+use statemachine::jobs::preemption::{PreemptionRights, Reach};
 use statemachine::nodes::fit;
 use statemachine::record::{Alloc, GpuShare, Node, NodeAdmin, PartState, ShareRequest, ShareSize};
+use statemachine::rules::caps::{CapAccount, Held, QuotaHit};
+use statemachine::rules::headroom::Headroom;
 use statemachine::spec::{JobSpec, Shape};
-use statemachine::tenants::quota::{Amounts, QuotaHit};
+use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, NodeId, State, TaskKey, TenantId, Token};
 
 use super::cost::Cost;
@@ -36,6 +38,7 @@ use crate::placement::node_filter::AllowedNodes;
 use crate::placement::node_groups::Fleet;
 use crate::placement::unrequested;
 use crate::plan::cache::Cache;
+use crate::queue::demand::Demand;
 use crate::queue::quota::has_guarantees;
 use crate::topology::network_domains::{Path, domain_for, rank_order_key};
 
@@ -135,6 +138,8 @@ pub(crate) struct EarlierDecisions<'a> {
     pub victims: &'a BTreeSet<Token>,
     /// The resources that earlier tasks get, by tenant.
     pub coming: &'a BTreeMap<TenantId, Amounts>,
+    /// The same, by shared account.
+    pub in_accounts: &'a BTreeMap<CapAccount, Held>,
 }
 
 /// The search for one task, with GPUs of one type.
@@ -194,7 +199,7 @@ pub(crate) fn choose_victims(
             rights.count(*token);
         }
         let leaving = before.victims.iter().copied();
-        let headroom = Headroom::new(state, task, before.coming, leaving);
+        let headroom = Headroom::new(state, task, before.in_accounts, leaving);
         let until_ms = nodes.room_until(spec);
         let mut search = VictimSearch {
             nodes,
@@ -429,10 +434,9 @@ impl<'a> VictimSearch<'a, '_> {
         if self.shape.nodes > 1 || !self.headroom.is_bounded() {
             return None;
         }
-        let node = self.nodes.state.nodes.get(&node)?;
-        let (cores, mem_mib) = fit::request_on(&node.value, self.shape);
-        let gpu_milli = self.gpu_type.map(|of| (of, self.shape.gpu_milli_on(&node.value, of))).into_iter().collect();
-        self.headroom.hit(&Amounts { gpu_milli, cores, mem_mib }, victims)
+        let state = self.nodes.state;
+        let demand = Demand::with_gpus_on(state, &state.nodes.get(&node)?.value, self.shape, self.gpu_type);
+        self.headroom.hit(&demand, victims)
     }
 
     fn fits_in(&self, cache: &mut Cache, id: NodeId, alloc: &Alloc) -> bool {
@@ -480,7 +484,8 @@ impl<'a> VictimSearch<'a, '_> {
         }
         let cost = self.cost_of(&victims);
         let exceeded = |parts: &[PlacementPart]| {
-            self.headroom.hit(&self.nodes.state.amounts_of(parts.iter().map(PlacementPart::takes)), &victims)
+            self.headroom
+                .hit(&Held::of_job(self.nodes.state.amounts_of(parts.iter().map(PlacementPart::takes))), &victims)
         };
         unrequested::trim(self.nodes.state, self.shape, &mut parts, exceeded);
         if exceeded(&parts).is_some() {

@@ -68,6 +68,8 @@ pub struct Order<'a> {
     /// Some tenant has a guarantee, and several tenants have tasks waiting.
     has_rivals: bool,
     has_tiers: bool,
+    /// Some job in a positive tier waits.
+    is_tier_waiting: bool,
     carryover: Arc<Carryover>,
 }
 
@@ -163,7 +165,19 @@ impl<'a> Order<'a> {
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
         let has_rivals = is_fair && has_guarantees(state) && waiting_tenants(state).nth(1).is_some();
         let has_tiers = has_tiers(state);
-        let mut order = Self { state, capacity, tree, passed, queues, aged, within, has_rivals, has_tiers, carryover };
+        let mut order = Self {
+            state,
+            capacity,
+            tree,
+            passed,
+            queues,
+            aged,
+            within,
+            has_rivals,
+            has_tiers,
+            is_tier_waiting: false,
+            carryover,
+        };
         order.tree.insert(TreeNode::Root, TreeNodeState::default());
         let below = sums_below(state);
         for tenant in waiting_tenants(state) {
@@ -171,9 +185,9 @@ impl<'a> Order<'a> {
             let passed = order.passed.passed.get(&tenant).cloned().unwrap_or_default();
             order.queues.insert(tenant, Lanes::new(state, tenant, passed, &order.passed.early, &order.carryover));
         }
-        let is_tier_waiting = order.queues.values().any(|lanes| lanes.first_ahead().is_some());
+        order.is_tier_waiting = order.queues.values().any(|lanes| lanes.first_ahead().is_some());
         for tenant in waiting_tenants(state) {
-            let early = order.early_tasks(tenant, is_tier_waiting, could_run);
+            let early = order.early_tasks(tenant, could_run);
             order.aged.insert(tenant, early);
             order.rank(tenant);
         }
@@ -182,12 +196,7 @@ impl<'a> Order<'a> {
 
     /// The tenant's unvisited tasks that go before its queue: pushed ones, then those for which GPUs idle if a tier
     /// could take these, then aged ones.
-    fn early_tasks(
-        &self,
-        tenant: TenantId,
-        is_tier_waiting: bool,
-        could_run: &mut dyn FnMut(&'a JobSpec) -> bool,
-    ) -> VecDeque<QueueKey> {
+    fn early_tasks(&self, tenant: TenantId, could_run: &mut dyn FnMut(&'a JobSpec) -> bool) -> VecDeque<QueueKey> {
         let state = self.state;
         let mut early: VecDeque<QueueKey> = pushed_tasks(state, tenant).collect();
         let mut aged = aged_tasks(state, tenant, could_run);
@@ -195,15 +204,21 @@ impl<'a> Order<'a> {
             // An aged task in a tier is first in its own lane.
             aged.retain(|key| tier_of(state, key.task.job) <= 0);
         }
-        if is_tier_waiting {
+        if self.is_tier_waiting {
             let mut promised = self.carryover.promised_tasks(state, tenant);
-            promised.retain(|key| !early.contains(key));
+            promised.retain(|key| !early.contains(key) && self.keeps_turn(key.task.job));
             aged.retain(|key| !promised.contains(key));
             early.extend(promised);
         }
         early.extend(aged);
         early.retain(|key| !self.passed.early.contains(key));
         early
+    }
+
+    /// Whether the job goes first because GPUs idle for it. One that would be preemptible does not hold up a tier.
+    fn keeps_turn(&self, id: JobId) -> bool {
+        let is_preemptible = || self.state.jobs.get(&id).is_some_and(|job| self.state.is_preemptible(&job.value));
+        self.carryover.is_promised(id) && !(self.is_tier_waiting && is_preemptible())
     }
 
     /// The position from which a later cycle can resume.
@@ -337,12 +352,13 @@ impl<'a> Order<'a> {
         // `fifo` ignores guarantees.
         let first =
             first.map(|(guarantee, key)| (if order == OrderBy::Fifo { self.own_rank(key) } else { guarantee }, key));
+        let keeps_turn = first.is_some_and(|(_, key)| self.keeps_turn(key.task.job));
         let Some(standing) = self.tree.get_mut(&place) else { return };
         let ranked = first.map(|(guarantee, key)| {
             let rank = match order {
                 OrderBy::Fair => Rank {
                     guarantee,
-                    can_wait: !self.carryover.is_promised(key.task.job),
+                    can_wait: !keeps_turn,
                     tier: Reverse(if self.has_tiers { tier_of(self.state, key.task.job) } else { 0 }),
                     share: standing.share,
                     seq: key.seq,
@@ -371,8 +387,7 @@ impl<'a> Order<'a> {
 
     fn next_of(&mut self, tenant: TenantId) -> Option<QueueKey> {
         let lanes = self.queues.get(&tenant)?;
-        let precedes_tiers =
-            |key: &QueueKey| self.own_rank(*key) != Guarantee::Beyond || self.carryover.is_promised(key.task.job);
+        let precedes_tiers = |key: &QueueKey| self.own_rank(*key) != Guarantee::Beyond || self.keeps_turn(key.task.job);
         let aged = self.first_aged(tenant).filter(|key| lanes.first_ahead().is_none() || precedes_tiers(key));
         let first = aged.or_else(|| lanes.first())?;
         let stays = aged.is_some() || self.carryover.planned.contains(&first.task.job);
@@ -581,6 +596,7 @@ fn estimated_demand(shape: &Shape, most: Option<GpuTypeId>) -> Amounts {
         gpu_milli: gpu_type.map(|gpu_type| (gpu_type, gpus)).into_iter().collect(),
         cores: shape.ranks().saturating_mul(u32::from(shape.cores_per_rank)),
         mem_mib: u64::from(shape.ranks()).saturating_mul(shape.mem_mib_per_rank),
+        ..Amounts::default()
     }
 }
 
@@ -651,9 +667,8 @@ fn share(standing: &TreeNodeState, capacity: &Amounts, half_life_ms: u64) -> u64
     let part = |used: u128, all: u64| if all == 0 { 0 } else { used / u128::from(all) };
     let (used, past) = (&standing.used, &standing.past);
     let of_type = used
-        .gpu_milli
-        .iter()
-        .map(|(gpu_type, count)| part(u128::from(*count) * SHARE_SCALE, u64::from(capacity.milli_of(*gpu_type))));
+        .charged_types()
+        .map(|of| part(u128::from(used.charged_milli_of(of)) * SHARE_SCALE, u64::from(capacity.milli_of(of))));
     let cores = part(u128::from(used.cores) * SHARE_SCALE, u64::from(capacity.cores));
     let memory = part(u128::from(used.mem_mib) * SHARE_SCALE, capacity.mem_mib);
     let now = of_type.chain([cores, memory]).max().unwrap_or(0);

@@ -290,17 +290,17 @@ fn an_exclusive_job_gets_the_gpus_that_all_its_nodes_have_and_its_ranks_can_shar
 }
 
 #[test]
-fn gpus_that_an_exclusive_job_did_not_request_yield_to_every_limit() {
+fn an_exclusive_job_counts_as_all_gpus_of_its_node_for_every_limit() {
     let none = SetTenant::default;
     let limits = [
-        (none(), 8),
-        (SetTenant { limit_gpus: Some(Some(7)), ..none() }, 2),
-        (SetTenant { limit_by_type: Some([("h100".into(), 7)].into()), ..none() }, 2),
-        (SetTenant { limit_gpus_per_user: Some(Some(7)), ..none() }, 2),
-        (SetTenant { limit_jobs_per_user: Some(Some(1)), ..none() }, 8),
-        (SetTenant { budget_gpu_ms: Some(Some(4 * HOUR_MS)), ..none() }, 2),
+        (none(), true),
+        (SetTenant { limit_gpus: Some(Some(7)), ..none() }, false),
+        (SetTenant { limit_by_type: Some([("h100".into(), 7)].into()), ..none() }, false),
+        (SetTenant { limit_gpus_per_user: Some(Some(7)), ..none() }, false),
+        (SetTenant { limit_jobs_per_user: Some(Some(1)), ..none() }, true),
+        (SetTenant { budget_gpu_ms: Some(Some(4 * HOUR_MS)), ..none() }, false),
     ];
-    for ((limit, expected), preempts) in limits.iter().flat_map(|limit| [(limit, false), (limit, true)]) {
+    for ((limit, starts), preempts) in limits.iter().flat_map(|limit| [(limit, false), (limit, true)]) {
         let mut site = site(1);
         site.urgent_and_low();
         lab(&mut site, limit.clone());
@@ -310,9 +310,10 @@ fn gpus_that_an_exclusive_job_did_not_request_yield_to_every_limit() {
         }
         let request = job_request("lab", whole(gpus(2)), 0, &[], HOUR_MS);
         let job = site.submitted(SubmitJob { priority_class: "high".into(), ..request });
-        assert_eq!(preempt(&mut site), usize::from(preempts));
+        assert_eq!(preempt(&mut site), usize::from(preempts && *starts));
         site.start();
-        assert_eq!(granted(&site, job), [(*expected, 96, 1_024)], "{limit:?}, preempts: {preempts}");
+        let expected = if *starts { vec![(8, 96, 1_024)] } else { Vec::new() };
+        assert_eq!(granted(&site, job), expected, "{limit:?}, preempts: {preempts}");
     }
 }
 

@@ -99,6 +99,24 @@ fn a_tier_does_not_take_the_gpus_that_idle_for_a_gang() {
     }
 }
 
+#[test]
+fn a_tier_takes_the_gpus_that_idle_for_a_preemptible_job() {
+    for tenant_of_tier in ["poor", "rich"] {
+        let mut site = site(1);
+        let spot = SetPriority { name: "spot".into(), create: true, preemptible: true, ..SetPriority::default() };
+        assert!(matches!(site.command(Command::SetPriority(spot)), Outcome::Done(_)));
+        submit(&mut site, "poor", "", 0);
+        site.start();
+        site.policy(SetPolicy { default_class: Some("spot".into()), ..SetPolicy::default() });
+        site.submit_limited("poor", gpus(8), 0, &[], HOUR);
+        let limits = Limits { carryover: site.plan().carryover(&site.state), ..Limits::default() };
+        site.wait_ms(HOUR);
+        let debug = submit(&mut site, tenant_of_tier, "debug", 0);
+        let next = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
+        assert!(site.placed(&next, debug).is_some(), "{tenant_of_tier}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 

@@ -16,6 +16,8 @@ use statemachine::settings::Settings;
 use statemachine::spec::{Body, JobOptions, JobSpec, Shape};
 use statemachine::{Cmd, Command, Entry, GpuUuid, JobId, NodeId, Outcome, Reply, State, Token};
 
+#[path = "../../../../statemachine/tests/world/rules.rs"]
+pub mod rules;
 #[path = "../../../../statemachine/tests/world/shapes.rs"]
 mod shapes;
 #[allow(unused_imports)] // Each test binary uses its part.
@@ -506,5 +508,6 @@ pub fn job_request(tenant: &str, shape: Shape, priority: i32, gpu_types: &[&str]
         hold: false,
         priority_class: String::new(),
         request_digest: None,
+        job_defaults: Vec::new(),
     }
 }

@@ -168,6 +168,7 @@ impl<'a> Cluster<'a> {
             hold: false,
             priority_class: if submission.preemptible { PREEMPTIBLE_CLASS.into() } else { String::new() },
             request_digest: None,
+            job_defaults: Vec::new(),
         };
         adjust(&mut request);
         match self.apply(&user, Command::SubmitJob(Box::new(request)))? {

@@ -7,9 +7,9 @@ pub(crate) use messages::describe_window;
 use statemachine::jobs::gang_layout::NearestLayouts;
 use statemachine::nodes::network_domain::Level;
 use statemachine::record::{Holds, ShareRequest};
+use statemachine::rules::caps::QuotaHit;
 use statemachine::spec::AfterKind;
 use statemachine::tenants::budget::BudgetShortfall;
-use statemachine::tenants::quota::QuotaHit;
 pub use statemachine::text::span;
 use statemachine::{JobId, State};
 pub use vocabulary::pending::{CODES, PULLING};
@@ -407,7 +407,7 @@ impl Reason {
                 return "an admin runs ares backup confirm, once every node is connected or off";
             }
             Reason::Held { .. } => return "wait: it starts automatically once no node can still be running it",
-            Reason::Quota { hit, .. } if is_permanent_limit(hit) => {
+            Reason::Quota { hit, .. } if hit.is_permanent() => {
                 return "reduce the request to the limit, or ask an operator to raise the limit";
             }
             Reason::LicensesBusy { needs, all, .. } if needs > all => {
@@ -453,7 +453,7 @@ impl Reason {
 
     /// The job may start once other jobs have ended.
     pub(crate) fn preemption_may_help(&self) -> bool {
-        self.ends_with_time() || matches!(self, Reason::Quota { .. })
+        self.ends_with_time() || matches!(self, Reason::Quota { hit, .. } if hit.account.is_shared())
     }
 
     /// Whether some suitable nodes, or their GPUs, are out of service.
@@ -479,7 +479,7 @@ impl Reason {
             | Reason::Constraint { .. }
             | Reason::Containers { .. } => true,
             Reason::Account { away, .. } | Reason::Lacking { away, .. } => *away == UnavailableNodes::default(),
-            Reason::Quota { hit, .. } => is_permanent_limit(hit),
+            Reason::Quota { hit, .. } => hit.is_permanent(),
             Reason::Budget(shortfall) => shortfall.is_permanent(),
             Reason::LicensesBusy { needs, all, .. } => needs > all,
             _ => false,
@@ -515,11 +515,6 @@ impl Reason {
                 | Reason::ReservationAhead { .. }
         ) || matches!(self, Reason::LicensesBusy { .. }) && !self.is_infeasible()
     }
-}
-
-/// The gang would exceed the limit even if nothing else ran.
-pub(crate) fn is_permanent_limit(hit: &QuotaHit) -> bool {
-    hit.asks > hit.limit
 }
 
 /// Formats a job id. An array task also gets the id that `ares queue` shows.

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use statemachine::command::TaskPlacement;
 use statemachine::nodes::fit;
 use statemachine::record::{Counts, Job, Lease, Part};
+use statemachine::rules::caps::{Asks, Held, QuotaHit};
 use statemachine::spec::Shape;
-use statemachine::tenants::quota::{QuotaHit, Resource};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use crate::compact::{CompactCollect, CompactSort};
-use crate::explain::reason::{ClosestNode, Reason, is_permanent_limit};
+use crate::explain::reason::{ClosestNode, Reason};
 use crate::explain::start_estimate::TaskForecast;
 use crate::placement::allocations::{self, reported_end_ms};
 use crate::plan::outcome::PlannedStart;
@@ -38,7 +38,7 @@ pub struct Holder {
 }
 
 /// The parts that must end before the task's start. If that is unknown, those on the node that comes nearest, or
-/// those of the tenant whose limit binds.
+/// those under the cap that binds.
 pub(super) fn holders(
     (state, silent_nodes): (&State, &BTreeSet<NodeId>),
     (task, job): (TaskKey, &Job),
@@ -49,8 +49,8 @@ pub(super) fn holders(
         return Vec::new();
     }
     let mut holders: Vec<Holder> = match (reason, nearest(reason)) {
-        (Reason::Quota { hit, .. }, _) if is_permanent_limit(hit) => Vec::new(),
-        (Reason::Quota { hit, .. }, _) => of_tenant((state, silent_nodes), hit),
+        (Reason::Quota { hit, .. }, _) if hit.is_permanent() => Vec::new(),
+        (Reason::Quota { hit, .. }, _) => of_account((state, silent_nodes), hit),
         (Reason::LicensesBusy { name, .. }, _) => of_license((state, silent_nodes), name),
         (_, nearest) => {
             let named = nearest.and_then(|best| state.index.node_by_name.get(&best.node)).copied();
@@ -208,18 +208,10 @@ pub(super) fn length_ms(state: &State, job: JobId) -> Option<u64> {
     state.jobs.get(&job)?.value.spec.length_ms()
 }
 
-fn of_tenant((state, silent_nodes): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> Vec<Holder> {
-    let belongs = |job: JobId| {
-        let Some(job) = state.jobs.get(&job).map(|job| &job.value) else { return false };
-        state.is_within(job.tenant, hit.tenant) && hit.what.user().is_none_or(|user| user == job.user)
-    };
-    let counts = |lease: &Lease| match hit.what {
-        Resource::Gpus | Resource::UserGpus(_) => !lease.amounts.gpu_milli.is_empty(),
-        Resource::GpusOf(gpu_type) => lease.amounts.milli_of(gpu_type) > 0,
-        Resource::Cores | Resource::MemMib | Resource::UserJobs(_) => true,
-    };
-    let leases = state.leases.iter().filter(|(_, lease)| counts(&lease.value) && belongs(lease.value.task.job));
-    leases.flat_map(|(_, lease)| of_lease((state, silent_nodes), &lease.value)).collect()
+fn of_account((state, silent_nodes): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> Vec<Holder> {
+    let mut leases: Vec<&Lease> = state.leases_in(hit.account).collect();
+    leases.retain(|lease| Held::of_job(lease.amounts.clone()).amount_of(hit.what) > 0);
+    leases.into_iter().flat_map(|lease| of_lease((state, silent_nodes), lease)).collect()
 }
 
 /// The jobs that hold the license, each with how many.

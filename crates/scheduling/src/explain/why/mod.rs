@@ -34,7 +34,7 @@ use crate::placement::allocations::ENDLESS_MS;
 use crate::plan::cache::Cache;
 use crate::plan::recover_carryover::recall;
 use crate::queue::fair_share::{is_aged, waiting_task};
-use crate::queue::quota::PlannedUsage;
+use crate::queue::ledger::Ledger;
 use crate::queue::tenant_queue::Carryover;
 use guarantee::PendingJob;
 pub use holders::Holder;
@@ -94,8 +94,13 @@ pub fn why_after(
         (Some(_), _) => Arc::new(Reason::Soon),
         (None, Some(reason)) => {
             // The planner learns of some limits only once it has found room.
-            let busy = reason.ends_with_time();
-            let on_all = || busy.then(|| PlannedUsage::default().hit_on_all_nodes(state, job.tenant, &shape)).flatten();
+            let on_all = || {
+                if !reason.ends_with_time() {
+                    return None;
+                }
+                let mut ledger = Ledger::new(state);
+                ledger.hit_on_all_nodes(state, job, &shape).map(|hit| ledger.reason(state, hit))
+            };
             let limit = (!reason.is_infeasible()).then(|| infeasibility(state, cache, job)).flatten().or_else(on_all);
             forecast.start.take_if(|_| limit.is_some());
             limit.map_or(reason, Arc::new)

@@ -6,13 +6,14 @@ use statemachine::apply::would_accept;
 use statemachine::nodes::fit::request_on;
 use statemachine::nodes::network_domain::Topology;
 use statemachine::record::{Job, MILLI_PER_GPU, Node, NodeAdmin};
+use statemachine::rules::admission::Applicant;
+use statemachine::rules::caps::{CapSource, Resource};
 use statemachine::spec::{HostResources, JobSpec, Shape};
-use statemachine::tenants::quota::Resource;
 use statemachine::{GpuTypeId, State, TaskKey, TenantId};
 
 use crate::compact::{CompactCollect, CompactSort};
 use crate::explain::infeasibility;
-use crate::explain::reason::{Reason, Shortfall, is_permanent_limit};
+use crate::explain::reason::{Reason, Shortfall};
 use crate::explain::requirements::relaxed_selectors;
 use crate::explain::start_estimate::{ForecastContext, Start, StepBudget, TaskForecast};
 use crate::plan::cache::Cache;
@@ -198,7 +199,7 @@ fn alternatives(
         with(kind, flags(shape, &other), &move |spec| spec.shape = other.clone());
     }
     let is_accepted = |Alternative { state, .. }: &Alternative| {
-        state.jobs.get(&task.job).is_some_and(|job| would_accept(state, &job.value))
+        state.jobs.get(&task.job).is_some_and(|job| would_accept(state, task.job, &job.value))
     };
     all.retain(is_accepted);
     all.extend(returns(state));
@@ -211,6 +212,10 @@ fn alternatives(
 fn with_change(state: &State, task: TaskKey, change: impl FnOnce(&mut Job)) -> State {
     let mut changed = state.clone();
     changed.jobs.update(&task.job, |job| change(&mut job.value));
+    if let Some(job) = changed.jobs.get(&task.job) {
+        let applied = Applicant::of_job(&changed, task.job, &job.value).applied_rules();
+        changed.jobs.update(&task.job, |job| job.value.set_applied_rules(applied));
+    }
     if let Some((old, new)) = waiter_of(state, task).zip(waiter_of(&changed, task)) {
         changed.index.dequeue(&old);
         changed.index.enqueue(new);
@@ -317,7 +322,7 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKin
     let (ready, room) = match reason {
         Reason::Quota { hit, .. } if hit.what.is_gpu() => {
             let left =
-                if is_permanent_limit(hit) { hit.limit } else { hit.limit.saturating_sub(hit.used) } / hit.what.unit();
+                if hit.is_permanent() { hit.limit } else { hit.limit.saturating_sub(hit.used) } / hit.what.unit();
             (u32::try_from(left / u64::from(gpus)).unwrap_or(u32::MAX), left / machines.max(1))
         }
         Reason::GpusBusy { ready, best, .. } => (*ready, best.has),
@@ -406,7 +411,7 @@ fn returns(state: &State) -> impl Iterator<Item = Alternative> + '_ {
 /// Other tenants to submit under, if the tenant's own limit binds: those in which the user has jobs.
 fn other_tenants<'a>(state: &'a State, task: TaskKey, reason: &Reason) -> impl Iterator<Item = Alternative> + 'a {
     // A job that asks for more than its tenant may ever use is not sent to another one.
-    let binds = matches!(reason, Reason::Quota { hit, .. } if !is_permanent_limit(hit));
+    let binds = matches!(reason, Reason::Quota { hit, .. } if !hit.is_permanent());
     let own = waiter_of(state, task);
     let is_users = move |id, user| state.index.live.get(&(id, user)).is_some_and(|jobs| *jobs > 0);
     let differs = move |id: TenantId| own.is_some_and(|own| own.kin.tenant != id && is_users(id, own.kin.user));
@@ -420,15 +425,16 @@ fn other_tenants<'a>(state: &'a State, task: TaskKey, reason: &Reason) -> impl I
     })
 }
 
-/// The limit that binds, raised by what is missing.
+/// The tenant's limit that binds, raised by what is missing. A rule has no command that would raise its cap.
 fn raised_limit(state: &State, reason: &Reason) -> Option<Alternative> {
     let Reason::Quota { hit, .. } = reason else { return None };
     let wanted = hit.used.saturating_add(hit.asks).div_ceil(hit.what.unit());
-    let name = &state.tenants.get(&hit.tenant)?.name;
+    let CapSource::Tenant(id) = hit.account.source else { return None };
+    let name = &state.tenants.get(&id)?.name;
     let count = u32::try_from(wanted).ok()?;
     let mut raised = state.clone();
-    let option = raised.tenants.update(&hit.tenant, |tenant| match hit.what {
-        Resource::Gpus => {
+    let option = raised.tenants.update(&id, |tenant| match hit.what {
+        Resource::Gpus if hit.account.is_shared() => {
             tenant.policy.limit.gpus = Some(count);
             format!("--limit-gpus {count}")
         }
@@ -448,11 +454,11 @@ fn raised_limit(state: &State, reason: &Reason) -> Option<Alternative> {
             tenant.policy.limit.mem_mib = Some(wanted);
             format!("--limit-mem {wanted}MiB")
         }
-        Resource::UserGpus(_) => {
+        Resource::Gpus => {
             tenant.policy.limit_gpus_per_user = Some(count);
             format!("--limit-gpus-per-user {count}")
         }
-        Resource::UserJobs(_) => {
+        Resource::Jobs => {
             tenant.policy.limit_jobs_per_user = Some(count);
             format!("--limit-jobs-per-user {count}")
         }

@@ -2,7 +2,7 @@
 //! any set without a needless victim.
 
 use statemachine::jobs::preemption::Reach;
-use statemachine::{JobId, NodeId, Token};
+use statemachine::{NodeId, Token};
 
 use super::{VictimSearch, VictimSet};
 use crate::compact::CompactSort;
@@ -116,18 +116,16 @@ impl VictimSearch<'_, '_> {
         eligible
     }
 
-    /// The cheapest leases that the task may preempt in each of its tenants that has a limit.
+    /// The cheapest leases that the task may preempt in each of its shared accounts.
     fn cheapest_under_limits(&mut self, node: NodeId, steps: &mut u64) -> Vec<Token> {
         let state = self.nodes.state;
-        let tenants_of =
-            |id: JobId| state.jobs.get(&id).into_iter().flat_map(|job| state.tenant_chain(job.value.tenant));
         let (hit, mut cheapest) = (self.limit_hit(node, &[]), Vec::new());
-        for (limited, _) in tenants_of(self.task.job).filter(|(_, tenant)| tenant.policy.is_bounded()) {
+        for account in self.headroom.accounts() {
             *steps += self.preemptible.all.len() as u64;
             let mut inside = self.preemptible.all.clone();
             inside.retain(|token| {
-                let mut tenants = state.leases.get(token).into_iter().flat_map(|it| tenants_of(it.value.task.job));
-                tenants.any(|(id, _)| id == limited) && self.may_end(*token)
+                let job = state.leases.get(token).and_then(|lease| state.jobs.get(&lease.value.task.job));
+                job.is_some_and(|job| state.counts_in(job.value.cap_key(), account)) && self.may_end(*token)
             });
             self.record_costs(&inside);
             // Leases that hold none of what is lacking go last: those without GPUs would otherwise be the cheapest.

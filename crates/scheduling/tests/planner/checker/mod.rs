@@ -3,11 +3,12 @@
 //!
 //! `scenario` generates clusters and jobs, `play` runs them on the real planner, `model` restates the manual's rules, and
 //! `properties` compares the two. A new property is a function in `PROPERTIES`. One that compares two runs needs `play`
-//! to record the other run, as it does for the spare node. `subtree_limits` and `priority_cap` need a queue, and so have
+//! to record the other run, as it does for the spare node. `subtree_limits`, `caps` and `priority_cap` need a queue, and so have
 //! scenarios of their own.
 //!
 //! `PROPTEST_RNG_SEED` and `PROPTEST_CASES` vary the scenarios and their number.
 
+mod caps;
 mod model;
 mod owners;
 mod play;

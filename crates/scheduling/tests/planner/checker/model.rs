@@ -47,6 +47,25 @@ impl Job {
         let default_mem_gib = if gpu_milli == 0 { 1 } else { half_share(node.mem_gib) };
         (cores.unwrap_or(half_share(node.cores).max(1)), mem_gib.unwrap_or(default_mem_gib) * MIB_PER_GIB)
     }
+
+    fn least_charge_on(&self, node: Node) -> u32 {
+        if self.request.is_exclusive {
+            return node.gpus * GPU;
+        }
+        let (cores, mem_mib) = self.floor_on(node);
+        charge(node, self.request.gpu_milli, cores, mem_mib)
+    }
+}
+
+/// A part counts as at least the whole GPUs whose share of the cores or memory it takes. One without GPUs counts only
+/// if it takes all cores.
+fn charge(node: Node, gpu_milli: u32, cores: u32, mem_mib: u32) -> u32 {
+    if gpu_milli == 0 && cores < node.cores {
+        return 0;
+    }
+    let by_cores = node.gpus * cores / node.cores;
+    let by_memory = node.gpus * mem_mib / (node.mem_gib * MIB_PER_GIB);
+    gpu_milli.max(by_cores.max(by_memory) * GPU)
 }
 
 pub fn ids(jobs: &[&Job]) -> Vec<usize> {
@@ -101,13 +120,21 @@ impl Cluster {
         with_room.count() >= job.request.nodes && self.is_within_limits(job)
     }
 
+    /// The planner does not choose nodes by their charge, so the job must be within its limits on any that have room.
     fn is_within_limits(&self, job: &Job) -> bool {
-        let stays_under = |tenant: &Tenant| tenant.limit_gpus.is_none_or(|limit| self.stays_within(tenant, job, limit));
-        job.requested_milli() == 0 || self.tenants_of(job).all(stays_under)
+        let with_room = (0..self.nodes.len()).filter(|node| self.has_room_on(*node, job));
+        let highest = with_room.map(|node| job.least_charge_on(self.nodes[node])).max();
+        let milli = highest.unwrap_or(job.request.gpu_milli) * job.request.nodes as u32;
+        let stays_under =
+            |tenant: &Tenant| tenant.limit_gpus.is_none_or(|gpus| self.charged_milli(tenant) + milli <= gpus * GPU);
+        milli == 0 || self.tenants_of(job).all(stays_under)
     }
 
-    fn stays_within(&self, tenant: &Tenant, job: &Job, gpus: u32) -> bool {
-        self.used_milli(tenant) + job.requested_milli() <= gpus * GPU
+    /// What counts against the tenant's limit.
+    fn charged_milli(&self, tenant: &Tenant) -> u32 {
+        let parts = self.running.iter().filter(|job| self.is_in(job, tenant)).flat_map(|job| &job.parts);
+        let held_milli = |part: &Part| part.milli_per_slot * part.slots.len() as u32;
+        parts.map(|part| charge(self.nodes[part.node], held_milli(part), part.cores, part.mem_mib)).sum()
     }
 
     /// Whether the job belongs to this tenant or to one below it.
