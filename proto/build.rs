@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "agentlogs",
     "steps",
     "peer",
+    "rules",
     "tenants",
     "reservations",
     "reports",

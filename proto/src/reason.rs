@@ -59,7 +59,7 @@ reasons! {
     GPU_TAKEN FailedPrecondition "another lease holds the GPU";
     GPU_UNHEALTHY FailedPrecondition "the GPU is out of service";
     NO_FIT FailedPrecondition "the node does not have enough free resources";
-    QUOTA ResourceExhausted "the tenant's limit is reached";
+    QUOTA ResourceExhausted "a cap is reached: ares rules shows your usage";
     IDENTITY_CONFLICT AlreadyExists "give the agent another --name: this one is in use";
     LIMIT ResourceExhausted "the stated limit is reached";
     EPOCH_STALE FailedPrecondition "the agent was superseded: it registers again";
@@ -76,7 +76,7 @@ reasons! {
     CONFLICT FailedPrecondition "check its current state with ares show or list, then adjust the request";
     NOT_EMPTY FailedPrecondition "wait until the jobs that use it have ended, or cancel them";
     QUOTA_PENDING ResourceExhausted "wait until some have started, or submit similar jobs as one --array, which counts once; operators \
-         change the limits with ares tenant set TENANT --max-pending N or --max-pending-per-user N";
+         change the limits with ares tenant set TENANT --max-pending N or --max-pending-per-user N, or in a rule";
     PRIORITY_UNKNOWN NotFound "choose one from ares priority list";
     PRIORITY_DENIED PermissionDenied "use another one: ares priority list; operators permit more with ares priority set NAME --tenants T, \
                     or ares policy set --max-priority N";
@@ -99,6 +99,7 @@ reasons! {
          here";
     TENANT_DENIED PermissionDenied "choose another --tenant from ares tenant list; operators add members with ares tenant set TENANT \
          --members +NAME, and open a partition with ares partition set --tenants";
+    RULE_REFUSED InvalidArgument "change the request: ares rules lists the rules that bind you";
     HTTP_REFUSED PermissionDenied "use the replica's own address, from a program or its dashboard; from other hosts HTTP is read-only, so \
          use ares";
     ACCOUNT_DENIED PermissionDenied "ask the owner of this cluster, or start your own with ares dev";

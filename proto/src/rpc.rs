@@ -78,6 +78,7 @@ impl Rpc {
             | Rpc::TenantsGetPolicy
             | Rpc::TenantsListLicenses
             | Rpc::TenantsListPartitions
+            | Rpc::TenantsListRules
             | Rpc::ReservationsListReservations
             | Rpc::ServicesListServices
             | Rpc::ReportsGetUsage

@@ -150,6 +150,7 @@ calls! {
     AnyReplica unary list_licenses(v1::ListLicensesRequest) -> v1::ListLicensesReply = TenantsListLicenses;
     Leader unary set_partition(v1::SetPartitionRequest) -> v1::SetPartitionReply = TenantsSetPartition;
     AnyReplica unary list_partitions(v1::ListPartitionsRequest) -> v1::ListPartitionsReply = TenantsListPartitions;
+    AnyReplica unary list_rules(v1::ListRulesRequest) -> v1::ListRulesReply = TenantsListRules;
     AnyReplica unary get_site(v1::GetSiteRequest) -> v1::Site = TenantsGetSite;
     Leader unary apply_site(v1::ApplySiteRequest) -> v1::ApplySiteReply = TenantsApplySite;
     Leader unary remove_priority(v1::RemovePriorityRequest) -> v1::RemovePriorityReply = TenantsRemovePriority;

@@ -6,7 +6,7 @@ use crate::v1::JobSpec;
 pub const MAIN: &str = "main";
 
 impl JobSpec {
-    /// A job from before feature level 7 may have them only in a label.
+    /// A job that an earlier release stored may have them only in a label.
     pub fn listed_partitions(&self) -> Vec<String> {
         if !self.partitions.is_empty() {
             return self.partitions.clone();

@@ -20,7 +20,7 @@ pub(super) mod resource_update;
 mod resubmit;
 pub(super) mod site_defaults;
 mod slurm_tasks;
-mod submissions;
+pub(super) mod submissions;
 mod summary;
 mod update;
 pub(super) mod view;
@@ -90,7 +90,7 @@ impl v1::jobs_server::Jobs for Api {
         let submission = self.restricted(person.as_ref(), submissions::command(id, user, submit))?;
         let reply = self.submit(person.as_ref(), submission).await?;
         let checkpoints = checkpoints.into_iter().collect();
-        Ok(Response::new(v1::SubmitJobReply { checkpoints, warning, ..reply }))
+        Ok(Response::new(v1::SubmitJobReply { checkpoints, ..submissions::with_warning(reply, warning) }))
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::CancelJobReply>, Status> {

@@ -120,6 +120,8 @@ pub(super) fn submit(job: v1::JobSpec, is_at_latest_level: bool) -> Result<Submi
         partitions,
         // Below the latest level, no job is refused for a lack of nodes.
         wait_for_nodes: wait_for_nodes && is_at_latest_level,
+        // Set for a new job, from its explicit options.
+        wants_no_limit: false,
     };
     let name = name_or_default(name, &argv, attached.as_ref().is_some_and(|it| !it.script.is_empty()));
     let mut spec = JobSpec {
@@ -220,6 +222,7 @@ pub(super) fn submit(job: v1::JobSpec, is_at_latest_level: bool) -> Result<Submi
         hold,
         priority_class,
         request_digest: None,
+        job_defaults: Vec::new(),
     })
 }
 
@@ -676,8 +679,17 @@ mod tests {
 
     /// The job as the cluster shows it once it is stored. Names get ids here, as `apply` gives them.
     fn stored(requested: v1::JobSpec) -> v1::JobSpec {
-        let SubmitJob { tenant, queue, gpu_types, mut spec, body, hold, priority_class, request_digest: _ } =
-            submit(requested, true).expect("valid fields");
+        let SubmitJob {
+            tenant,
+            queue,
+            gpu_types,
+            mut spec,
+            body,
+            hold,
+            priority_class,
+            request_digest: _,
+            job_defaults: _,
+        } = submit(requested, true).expect("valid fields");
         let mut state = State::default();
         state.tenants.insert(TenantId(1), Tenant { name: tenant, ..Tenant::default() });
         state.queues.insert(QueueId(1), Queue { name: queue, tenant: TenantId(1) });

@@ -223,12 +223,13 @@ async fn a_user_credential_of_an_admin_has_no_operator_privileges() {
         |ms| v1::UpdateJobRequest { request_id: proto::request_id(), job_id, limit_ms: Some(ms), ..Default::default() };
     let body = v1::Body { argv: vec!["true".into()], ..Default::default() };
     let submit = || v1::SubmitJobRequest::new(v1::JobSpec { body: Some(body.clone()), ..Default::default() }, "");
+    let own_ms = site.running.replica.state().jobs.get(&JobId(job_id)).unwrap().value.spec.limit_ms;
     for (role, extension, submission, limit_ms) in
-        [(Role::User, "ROLE_NEEDED", "TENANT_DENIED", HOUR_MS), (Role::Operator, "", "", 0)]
+        [(Role::User, "ROLE_NEEDED", "TENANT_DENIED", own_ms), (Role::Operator, "", "", 0)]
     {
         for caller in Caller::all(&site).filter(|it| (it.credential.name, it.credential.role) == ("alice", role)) {
             assert_eq!(reason(caller.send(Rpc::JobsUpdateJob, update(9 * HOUR_MS)).await), extension);
-            caller.send(Rpc::JobsUpdateJob, update(0)).await.unwrap();
+            assert_eq!(reason(caller.send(Rpc::JobsUpdateJob, update(0)).await), extension);
             assert_eq!(site.running.replica.state().jobs.get(&JobId(job_id)).unwrap().value.spec.limit_ms, limit_ms);
             for rpc in [Rpc::JobsSubmitJob, Rpc::JobsPreviewJob] {
                 assert_eq!(reason(caller.send(rpc, submit()).await), submission, "{rpc:?}");

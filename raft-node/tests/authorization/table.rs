@@ -39,7 +39,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
 
         JobsGetJob | JobsListJobs | JobsListTasks | JobsWhyJob | KeyspaceGet | KeyspaceWatch | LocksValidate
         | MetricsScrape | OverviewsGetOverview | ClusterListNodes | ClusterListUnheard | TenantsListTenants
-        | TenantsListPriorities | TenantsGetPolicy | TenantsListLicenses | TenantsListPartitions
+        | TenantsListPriorities | TenantsGetPolicy | TenantsListLicenses | TenantsListPartitions | TenantsListRules
         | ReservationsListReservations | ReportsGetUsage | ReportsGetIdle | ReportsGetService | ReportsGetEfficiency
         | JobsSummarizeQueue | PeopleListPeople | PeopleSignIn
         | PeopleListTokens | ClustersListClusters | ClustersFindGuest | ClustersAskElsewhere | ClustersListJobsElsewhere
@@ -102,7 +102,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("get", ["jobs", _, "logs" | "usage" | "files" | "table", ..]) => (Access::Readers, ""),
         ("get", ["jobs"] | ["jobs", _] | ["jobs", _, "why" | "tasks" | "reruns", ..])
         | ("get", ["nodes" | "tenants" | "priorities" | "reservations" | "services" | "report" | "metrics", ..])
-        | ("get", ["policy" | "keys" | "events" | "queue"]) => (Access::AtLeast(Viewer), ""),
+        | ("get", ["policy" | "rules" | "keys" | "events" | "queue"]) => (Access::AtLeast(Viewer), ""),
         ("get", ["audit"]) => (operator, ""),
         ("post", ["jobs" | "preview"]) => (Access::AtLeast(User), r#"{"command": ["true"], "gpus": 1}"#),
         ("post", ["jobs", _, "cancel" | "kill" | "hold" | "release" | "requeue"]) => (owner, ""),

@@ -7,6 +7,7 @@ mod idle_policy;
 mod level_changes;
 mod reservations;
 mod restore_hold;
+pub(super) mod rules;
 mod settings;
 mod site;
 mod tenants;

@@ -7,10 +7,10 @@ use statemachine::command::{ApplySite, Command, SetPriority, SetTenant, Site};
 use statemachine::record::{JobDefaults, Partition, Role};
 use tonic::{Request, Status};
 use vocabulary::Cause;
-use vocabulary::site::{DEFAULTS, PARTITIONS, POLICY, ROLES, TENANTS};
+use vocabulary::site::{DEFAULTS, PARTITIONS, POLICY, ROLES, RULES, TENANTS};
 
 use super::change_log::Author;
-use super::{exceeding_jobs, settings};
+use super::{exceeding_jobs, rules, settings};
 use crate::api::jobs::site_defaults;
 use crate::api::security::users;
 use crate::api::{Api, errors, requests};
@@ -27,6 +27,10 @@ pub(super) async fn apply(api: &Api, request: Request<v1::ApplySiteRequest>) -> 
     for set in &mut change.site.tenants {
         settings::check_wildcard(&state, set)?;
         keep_direct_members(&state, set);
+    }
+    if !state.is_at_latest_level() {
+        // There are no rules to remove yet, and saying so would need the latest level.
+        change.site.rules.take_if(|rules| rules.is_empty());
     }
     let next = state.with_site(&author.actor(), &change).map_err(|rejection| errors::rejected(&rejection))?;
     if next.meta.job_defaults != state.meta.job_defaults {
@@ -82,7 +86,7 @@ fn check_no_lockout(before: &Site, after: &Site) -> Result<(), Status> {
         let is_closed_by_it = set.forbids_pending_per_user.is_some() && set.forbids_pending.is_none();
         if is_closed_by_it && before.tenants.iter().any(|old| old.name == set.name && was_lifted(old)) {
             let cause = Cause::InvalidSiteObject { section: TENANTS.to_owned(), name: set.name.clone() };
-            let detail = "max-pending-per-user = 0 would refuse every job, but in a file from 0.6.0 it meant no limit. \
+            let detail = "max-pending-per-user = 0 would refuse every job, but in an earlier release it meant no limit. \
                           Write \"none\" to keep that, or max-pending = 0 to refuse all jobs";
             return Err(errors::with_cause(reason::CONFLICT, cause, detail));
         }
@@ -97,7 +101,7 @@ fn at(section: &str, name: &str) -> impl FnOnce(Status) -> Status + use<> {
 }
 
 fn from_proto(site: v1::Site) -> Result<Site, Status> {
-    let v1::Site { policy, job_defaults, tenants, priorities, partitions, licenses, roles } = site;
+    let v1::Site { policy, job_defaults, tenants, priorities, partitions, licenses, roles, rules } = site;
     let policy = policy.map(settings::set_policy);
     let mut site = Site {
         policy: policy.transpose().map_err(at(POLICY, ""))?,
@@ -118,11 +122,18 @@ fn from_proto(site: v1::Site) -> Result<Site, Status> {
         let role = users::role(&role).map_err(at(ROLES, &name))?;
         site.roles.insert(name, role);
     }
+    if let Some(list) = rules {
+        let convert = |rule: v1::Rule| {
+            let locate = at(RULES, &rule.name);
+            rules::from_proto(rule).map_err(locate)
+        };
+        site.rules = Some(list.rules.into_iter().map(convert).collect::<Result<_, _>>()?);
+    }
     Ok(site)
 }
 
 pub(super) fn to_proto(site: Site) -> v1::Site {
-    let Site { policy, job_defaults, tenants, priorities, partitions, licenses, roles } = site;
+    let Site { policy, job_defaults, tenants, priorities, partitions, licenses, roles, rules } = site;
     v1::Site {
         policy: policy.map(settings::policy_to_proto),
         job_defaults: job_defaults.map(|JobDefaults { flags, spec }| v1::JobDefaults { flags, spec: spec.into() }),
@@ -131,6 +142,7 @@ pub(super) fn to_proto(site: Site) -> v1::Site {
         partitions: partitions.into_iter().map(partition_to_proto).collect(),
         licenses: licenses.into_iter().collect(),
         roles: roles.into_iter().map(|(name, role)| (name, role.name().to_owned())).collect(),
+        rules: rules.map(|rules| v1::RuleList { rules: rules.iter().map(rules::to_proto).collect() }),
     }
 }
 

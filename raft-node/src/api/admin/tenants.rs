@@ -16,7 +16,7 @@ use super::settings::{check_wildcard, partition, policy_reply, set_policy, set_p
 use super::{exceeding_jobs, site};
 use crate::api::Api;
 use crate::api::jobs::view;
-use crate::api::requests::request_id;
+use crate::api::requests::{self, request_id};
 
 #[tonic::async_trait]
 impl v1::tenants_server::Tenants for Api {
@@ -157,6 +157,13 @@ impl v1::tenants_server::Tenants for Api {
         };
         let partitions = state.meta.partitions.iter().map(shown).collect();
         Ok(Response::new(v1::ListPartitionsReply { partitions }))
+    }
+
+    async fn list_rules(&self, request: Request<v1::ListRulesRequest>) -> Result<Response<v1::ListRulesReply>, Status> {
+        let (person, request) = requests::split_caller(request);
+        let user = requests::user(person.as_ref(), &request.user)?;
+        let state = self.read(request.read).await?;
+        Ok(Response::new(v1::ListRulesReply { rules: super::rules::binding(&state, &user)? }))
     }
 
     async fn get_site(&self, request: Request<v1::GetSiteRequest>) -> Result<Response<v1::Site>, Status> {

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use proto::{error, reason, v1};
-use scheduling::explain::{feasibility_view, infeasibility};
+use scheduling::explain::{blocked_gpus_warning, feasibility_view, infeasibility};
 use scheduling::{Cache, Reason};
 use statemachine::apply::{admitted_job, request_digest, updated_job};
 use statemachine::collections::table::Table;
 use statemachine::command::{Command, SubmitJob, UpdateJob};
 use statemachine::record::{Body, Node, Versioned};
+use statemachine::rules::JobKind;
 use statemachine::spec::JobSpec;
 use statemachine::{Cmd, JobId, NodeId, State};
 use tokio::sync::Mutex;
@@ -28,14 +29,21 @@ pub struct FeasibilityCache {
     planner: Arc<Mutex<Cache>>,
 }
 
-/// The refusals of submissions, for one set of nodes and one policy.
+/// What a job's user must be told.
+#[derive(Clone, Default)]
+struct Findings {
+    refusal: Option<String>,
+    warning: Option<String>,
+}
+
+/// The findings on submissions, for one set of nodes and one policy.
 #[derive(Default)]
 struct Answers {
     nodes: Table<NodeId, Versioned<Node>>,
     /// `Meta::policy`.
     policy: u64,
-    /// By the user, and the digest of the submission's [`deciding_part`].
-    refusals: BTreeMap<(String, u128), Option<String>>,
+    /// By the user, the kind of job, and the digest of the submission's [`deciding_part`].
+    findings: BTreeMap<(String, JobKind, u128), Findings>,
 }
 
 impl Answers {
@@ -45,63 +53,75 @@ impl Answers {
 }
 
 impl Api {
-    /// Refuses a submission, a deployment or an update after which the job could never start.
-    pub(super) async fn check_feasible(&self, cmd: &Cmd) -> Result<(), Status> {
-        if self.infeasibility_of(cmd).await.is_none() {
-            return Ok(());
+    /// Refuses a submission, a deployment or an update after which the job could never start. Returns a warning about
+    /// what a new job will be charged.
+    pub(super) async fn check_feasible(&self, cmd: &Cmd) -> Result<Option<String>, Status> {
+        let mut findings = self.findings_on(cmd).await;
+        if findings.refusal.is_some() {
+            // A replica that is behind may lack a new node, or the first answer to this request.
+            Box::pin(self.read(v1::ReadMode::Linearizable as i32)).await?;
+            findings = self.findings_on(cmd).await;
         }
-        // A replica that is behind may lack a new node, or the first answer to this request.
-        Box::pin(self.read(v1::ReadMode::Linearizable as i32)).await?;
-        match self.infeasibility_of(cmd).await {
-            Some(message) => Err(error::refusal(reason::NEVER_FITS, message)),
-            None => Ok(()),
+        match findings.refusal {
+            Some(message) => {
+                let sentences: Vec<String> = findings.warning.into_iter().chain([message]).collect();
+                Err(error::refusal(reason::NEVER_FITS, sentences.join("; ")))
+            }
+            None => Ok(findings.warning),
         }
     }
 
-    /// `None` also for a command that `apply` will refuse, since that has the better reason.
-    async fn infeasibility_of(&self, cmd: &Cmd) -> Option<String> {
+    /// There are none on a command that `apply` will refuse, since that has the better reason.
+    async fn findings_on(&self, cmd: &Cmd) -> Findings {
         let is_repeated = |state: &State| cmd.request.is_some_and(|id| state.requests.get(&id).is_some());
         if self.replica.with_state(|state| !state.is_at_latest_level() || is_repeated(state)) {
-            return None;
+            return Findings::default();
         }
         match &cmd.body {
-            Command::SubmitJob(submit) => self.infeasibility_of_submission(&cmd.actor, submit).await,
-            Command::DeployService(deploy) => self.infeasibility_of_submission(&cmd.actor, &deploy.template).await,
-            Command::UpdateJob(update) => Box::pin(self.infeasibility_of_update(&cmd.actor, update)).await,
-            _ => None,
+            Command::SubmitJob(submit) => {
+                self.findings_on_submission(&cmd.actor, submit, JobKind::of_body(&submit.body)).await
+            }
+            Command::DeployService(deploy) => {
+                self.findings_on_submission(&cmd.actor, &deploy.template, JobKind::Service).await
+            }
+            Command::UpdateJob(update) => {
+                Findings { refusal: Box::pin(self.infeasibility_of_update(&cmd.actor, update)).await, warning: None }
+            }
+            _ => Findings::default(),
         }
     }
 
-    async fn infeasibility_of_submission(&self, user: &str, submit: &SubmitJob) -> Option<String> {
-        let part = deciding_part(submit);
-        let (is_exempt, digest) =
-            self.replica.with_state(|state| (may_run_at_partner(state, &submit.spec), request_digest(state, &part)));
-        if is_exempt {
-            return None;
+    async fn findings_on_submission(&self, user: &str, submit: &SubmitJob, kind: JobKind) -> Findings {
+        if self.replica.with_state(|state| may_run_at_partner(state, &submit.spec)) {
+            return Findings::default();
         }
-        let key = (user.to_owned(), digest);
+        let part = deciding_part(submit);
+        let key = (user.to_owned(), kind, self.replica.with_state(|state| request_digest(state, &part)));
         let known = || {
             let answers = self.feasibility.answers.read().unwrap_or_else(PoisonError::into_inner);
-            let refusal = answers.refusals.get(&key)?;
-            self.replica.with_state(|state| answers.hold_for(state)).then(|| refusal.clone())
+            let findings = answers.findings.get(&key)?;
+            self.replica.with_state(|state| answers.hold_for(state)).then(|| findings.clone())
         };
-        if let Some(refusal) = known() {
-            return refusal;
+        if let Some(findings) = known() {
+            return findings;
         }
         let mut planner = self.feasibility.planner.lock().await;
         // An equal submission may have held the lock.
-        if let Some(refusal) = known() {
-            return refusal;
+        if let Some(findings) = known() {
+            return findings;
         }
         let state = self.state_now();
-        let (trial, id) = admitted_job(&state, user, submit).ok()?;
-        let refusal = refusal_of(&trial, &mut planner, id);
+        let Ok((trial, id)) = admitted_job(&state, user, kind, submit) else { return Findings::default() };
+        let findings = Findings {
+            refusal: refusal_of(&trial, &mut planner, id),
+            warning: trial.jobs.get(&id).and_then(|job| blocked_gpus_warning(&trial, &job.value)),
+        };
         let mut answers = self.feasibility.answers.write().unwrap_or_else(PoisonError::into_inner);
-        if !answers.hold_for(&state) || answers.refusals.len() >= MAX_CACHE_ENTRIES {
-            *answers = Answers { nodes: state.nodes.clone(), policy: state.meta.policy, refusals: BTreeMap::new() };
+        if !answers.hold_for(&state) || answers.findings.len() >= MAX_CACHE_ENTRIES {
+            *answers = Answers { nodes: state.nodes.clone(), policy: state.meta.policy, findings: BTreeMap::new() };
         }
-        answers.refusals.insert(key, refusal.clone());
-        refusal
+        answers.findings.insert(key, findings.clone());
+        findings
     }
 
     /// A job that has lost its nodes while it waited can still be changed in other ways.
@@ -133,17 +153,16 @@ fn deciding_part(submit: &SubmitJob) -> Command {
         terms.after.clear();
         terms.again_of = JobId(0);
     }
-    // Rules tell interactive jobs from others.
-    let body = Body { terminal: submit.body.is_interactive(), ..Body::default() };
     Command::SubmitJob(Box::new(SubmitJob {
         tenant: submit.tenant.clone(),
         queue: String::new(),
         gpu_types: submit.gpu_types.clone(),
         spec,
-        body,
+        body: Body::default(),
         hold: false,
         priority_class: submit.priority_class.clone(),
         request_digest: None,
+        job_defaults: submit.job_defaults.clone(),
     }))
 }
 

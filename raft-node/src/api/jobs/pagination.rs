@@ -456,6 +456,7 @@ mod tests {
             hold: false,
             priority_class: String::new(),
             request_digest: None,
+            job_defaults: Vec::new(),
         }))
     }
 

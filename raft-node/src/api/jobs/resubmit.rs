@@ -9,7 +9,7 @@ use std::future::ready;
 use proto::restore::{self, Checkpoints};
 use proto::{error, reason, v1};
 use statemachine::command::SubmitJob;
-use statemachine::record::{Attachments, Body, Job, Run, TaskOutcome};
+use statemachine::record::{Attachments, Body, DefaultValue, Field, Job, Run, TaskOutcome};
 use statemachine::spec::AfterKind;
 use statemachine::{JobId, State};
 use tonic::Status;
@@ -66,6 +66,12 @@ impl Api {
         let shown = spec::shown(&state, &job, Some(&body));
         let names_persist = own_directory::names_persist(request.job.as_deref().unwrap_or(&shown));
         let mut submit = submission(shown, &job, (id, body), request, state.is_at_latest_level())?;
+        let keeps_limit = submit.spec.limit_ms == job.spec.limit_ms;
+        let wants_no_limit = if keeps_limit { job.spec.wants_no_limit() } else { submit.spec.limit_ms == 0 };
+        submit.spec.set_wants_no_limit(wants_no_limit && state.is_at_latest_level());
+        reopen_defaults(&state, &job, &mut submit);
+        submit.job_defaults = job.given_defaults().iter().map(|given| given.value.clone()).collect();
+        submit.job_defaults.retain(|value| !matches!(value.field(), Field::Partition | Field::Class));
         if state.is_at_latest_level() {
             own_directory::begin_run(&mut submit, names_persist);
         }
@@ -166,6 +172,30 @@ impl Api {
         let found = found.map_err(|_| Status::internal("the search for tasks was interrupted"))?;
         let ranges = spec::ranges(&found[..found.len().min(MAX_RANGES)]);
         Ok(v1::ListTasksReply { ranges, more: found.len() > MAX_RANGES })
+    }
+}
+
+/// Empties the fields that rules gave the old job and that the resubmission leaves as they were, so that the present
+/// rules give them anew. Where none does any more, the old values serve as `job_defaults`.
+fn reopen_defaults(state: &State, old: &Job, submit: &mut SubmitJob) {
+    for given in old.given_defaults() {
+        match &given.value {
+            DefaultValue::Partition(_) if submit.spec.partitions() == old.spec.partitions() => {
+                submit.spec.set_partitions(Vec::new());
+            }
+            DefaultValue::Class(name) if submit.priority_class == *name => submit.priority_class.clear(),
+            DefaultValue::GpuTypes(_) if submit.gpu_types == state.requested_gpu_types(&old.spec.shape) => {
+                submit.gpu_types.clear();
+            }
+            DefaultValue::TimeLimitMs(ms) if submit.spec.limit_ms == *ms => submit.spec.limit_ms = 0,
+            DefaultValue::CoresPerRank(cores) if u64::from(submit.spec.shape.cores_per_rank) == *cores => {
+                submit.spec.shape.cores_per_rank = 0
+            }
+            DefaultValue::MemMibPerRank(mib) if submit.spec.shape.mem_mib_per_rank == *mib => {
+                submit.spec.shape.mem_mib_per_rank = 0
+            }
+            _ => {}
+        }
     }
 }
 

@@ -45,7 +45,7 @@ impl Api {
             }
             answer => answer,
         };
-        Ok(v1::SubmitJobReply { warning, ..reply? })
+        Ok(with_warning(reply?, warning))
     }
 
     fn request_warning(&self, person: Option<&Person>, request: &v1::SubmitJobRequest) -> String {
@@ -90,18 +90,18 @@ impl Api {
 
     pub(super) async fn submit(&self, person: Option<&Person>, submission: Cmd) -> Result<v1::SubmitJobReply, Status> {
         self.check_takeover()?;
-        self.check_before_proposing(person, &submission).await?;
-        self.submitted(person, self.replica.propose(submission).await)
+        let warning = self.check_before_proposing(person, &submission).await?;
+        Ok(with_warning(self.submitted(person, self.replica.propose(submission).await)?, warning))
     }
 
-    /// The checks of a submission or a deployment that `apply` does not make.
+    /// The checks of a submission or a deployment that `apply` does not make. Returns a warning, which may be empty.
     pub(in crate::api) async fn check_before_proposing(
         &self,
         person: Option<&Person>,
         cmd: &Cmd,
-    ) -> Result<(), Status> {
+    ) -> Result<String, Status> {
         self.check_files(person, cmd).await?;
-        self.check_feasible(cmd).await
+        Ok(self.check_feasible(cmd).await?.unwrap_or_default())
     }
 
     fn check_takeover(&self) -> Result<(), Status> {
@@ -147,19 +147,20 @@ impl Api {
             return Err(error::invalid_fields(&[("jobs".to_owned(), what)]));
         }
         self.check_takeover()?;
-        let warnings: Vec<String> = requests.iter().map(|it| self.request_warning(person, it)).collect();
         let mut submissions = Vec::with_capacity(requests.len());
-        let mut refusals = Vec::with_capacity(requests.len());
+        // For each request, its warnings or its refusal.
+        let mut checks = Vec::with_capacity(requests.len());
         for request in requests {
+            let warning = self.request_warning(person, &request);
             let checked = match self.submission(person, request) {
                 Ok(submission) => {
-                    self.check_before_proposing(person, &submission).await.map(|()| submissions.push(submission))
+                    self.check_before_proposing(person, &submission).await.inspect(|_| submissions.push(submission))
                 }
                 Err(refusal) => Err(refusal),
             };
             match checked {
                 Err(status) if proto::client::classify(&Failure::from(status.clone())).is_some() => return Err(status),
-                checked => refusals.push(checked.err()),
+                checked => checks.push(checked.map(|of_check| join_warnings(warning, of_check))),
             }
         }
         let proposed = self.replica.proposer().propose_all(submissions).await;
@@ -173,14 +174,12 @@ impl Api {
             return Err(errors::not_proposed(self, error));
         }
         let mut answers = answers.into_iter();
-        let answer = |(refusal, warning): (Option<Status>, String)| match refusal {
-            Some(refusal) => Err(refusal),
-            None => {
-                let answer = answers.next().unwrap_or(Err(ProposeError::Unknown));
-                self.submitted(person, answer).map(|reply| v1::SubmitJobReply { warning, ..reply })
-            }
+        let answer = |checked: Result<String, Status>| {
+            let warning = checked?;
+            let reply = self.submitted(person, answers.next().unwrap_or(Err(ProposeError::Unknown)))?;
+            Ok(with_warning(reply, warning))
         };
-        Ok(refusals.into_iter().zip(warnings).map(answer).map(to_submit_answer).collect())
+        Ok(checks.into_iter().map(answer).map(to_submit_answer).collect())
     }
 
     fn submitted(&self, person: Option<&Person>, answer: ProposeResult) -> Result<v1::SubmitJobReply, Status> {
@@ -199,6 +198,15 @@ impl Api {
             other => Err(Status::internal(format!("unexpected response to a submission: {other:?}"))),
         }
     }
+}
+
+/// Either may be empty.
+pub(in crate::api) fn join_warnings(first: String, second: String) -> String {
+    if first.is_empty() || second.is_empty() { first + &second } else { format!("{first}; {second}") }
+}
+
+pub(super) fn with_warning(reply: v1::SubmitJobReply, warning: String) -> v1::SubmitJobReply {
+    v1::SubmitJobReply { warning: join_warnings(warning, reply.warning), ..reply }
 }
 
 /// Whether retrying the same command may succeed.

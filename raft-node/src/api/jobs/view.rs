@@ -12,7 +12,7 @@ use scheduling::topology::describe::{gbps, network_mbps, predict};
 use statemachine::auth::rbac::abbreviate_names;
 use statemachine::jobs::view::{ShownState, remote_node_name};
 use statemachine::record::*;
-use statemachine::tenants::quota::Resource;
+use statemachine::rules::caps::{QuotaHit, Resource};
 use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 
 use super::notes;
@@ -99,7 +99,7 @@ fn set_pending_reason(view: &mut v1::Job, reason: &Reason) {
     view.reason_code = reason.code().to_owned();
     match reason {
         Reason::LostNodes { nodes, .. } => view.lost_nodes.clone_from(nodes),
-        Reason::Quota { hit, .. } => view.set_quota_limit(quota_limit(hit.what)),
+        Reason::Quota { hit, .. } => view.set_quota_limit(quota_limit(hit)),
         Reason::RestoreUnconfirmed => view.set_restore_hold(v1::RestoreHold::Unconfirmed),
         _ if reason.awaits_reports_after_restore() => view.set_restore_hold(v1::RestoreHold::Unreported),
         _ => {}
@@ -114,6 +114,9 @@ fn set_lease_fields(view: &mut v1::Job, state: &State, lease: &Lease, tables: &B
     view.started_clock_ms = lease.began_ms().unwrap_or_default();
     view.parts = lease.parts.iter().filter_map(|part| placed_part(state, part)).collect();
     view.placement_why = lease.parts.iter().filter_map(|part| describe_bandwidth(state, lease, part, tables)).collect();
+    if !lease.amounts.blocked_milli.is_empty() {
+        view.charged_gpu_milli = lease.amounts.charged_milli();
+    }
     view.idle_warning = lease.idle_notice().unwrap_or_default();
     if let Some(server) = &lease.server {
         let url = state.available_server(id).map(|server| server.url()).unwrap_or_default();
@@ -132,13 +135,13 @@ fn set_lease_fields(view: &mut v1::Job, state: &State, lease: &Lease, tables: &B
     }
 }
 
-fn quota_limit(resource: Resource) -> v1::QuotaLimit {
-    match resource {
-        Resource::Gpus | Resource::GpusOf(_) => v1::QuotaLimit::Gpus,
+fn quota_limit(hit: &QuotaHit) -> v1::QuotaLimit {
+    match hit.what {
+        Resource::Gpus | Resource::GpusOf(_) if hit.account.is_shared() => v1::QuotaLimit::Gpus,
+        Resource::Gpus | Resource::GpusOf(_) => v1::QuotaLimit::GpusPerUser,
         Resource::Cores => v1::QuotaLimit::Cores,
         Resource::MemMib => v1::QuotaLimit::Memory,
-        Resource::UserGpus(_) => v1::QuotaLimit::GpusPerUser,
-        Resource::UserJobs(_) => v1::QuotaLimit::JobsPerUser,
+        Resource::Jobs => v1::QuotaLimit::JobsPerUser,
     }
 }
 
@@ -331,6 +334,8 @@ fn recorded_fields(
         request_id: record.request.map(|id| id.to_string()).unwrap_or_default(),
         service: record.service().unwrap_or_default().to_owned(),
         notes: notes::shown(record, state.notes_of(record), seen.is_partial),
+        rules: state.rules_of(record).map(|rule| rule.name.clone()).collect(),
+        defaults: crate::api::admin::rules::given_defaults(record),
         top_by: record.push().map(|push| push.by.clone()).unwrap_or_default(),
         image_digest: image_pin.map(|pin| pin.digest_or_id().to_owned()).unwrap_or_default(),
         again_of: record.spec.again_of().0,

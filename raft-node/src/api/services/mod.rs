@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::security::users::MAX_TOKEN_TTL_MS;
 use super::{Api, requests};
+use crate::api::jobs::submissions::join_warnings;
 use crate::auth::authenticate::{AuthMethod, Person};
 use crate::auth::rbac::explain_rejection;
 use crate::leader::services::DemandReport;
@@ -55,7 +56,7 @@ impl v1::services_server::Services for Api {
         let template = self.new_job(&requests::user(person, &user)?, job.unwrap_or_default())?;
         let warning = self.submission_warning(person, template.spec.nice().into(), template.spec.lease_ttl_ms);
         let deploy = DeployService { name: name.clone(), template, settings, starts_now };
-        self.commit_as(person, &request_id, &user, Command::DeployService(Box::new(deploy))).await?;
+        let of_checks = self.commit_as(person, &request_id, &user, Command::DeployService(Box::new(deploy))).await?;
         let state = self.state_now();
         let service = find(&state, &name)?;
         let infeasible = feasibility::infeasible_instance(&state, &mut Cache::with(&self.tables), service);
@@ -63,7 +64,7 @@ impl v1::services_server::Services for Api {
             service: Some(self.service_view(&state, person, (&name, service), true)),
             infeasible: infeasible.map(|reason| reason.to_string()).unwrap_or_default(),
             sends_mail: self.board.mailer.is_some(),
-            warning,
+            warning: join_warnings(warning, of_checks),
         }))
     }
 
@@ -150,18 +151,19 @@ fn find<'a>(state: &'a State, name: &str) -> Result<&'a Service, Status> {
 }
 
 impl Api {
-    /// Commits a user's command, after the same checks as a submission.
+    /// Commits a user's command, after the same checks as a submission. Returns their warning, which may be empty.
     async fn commit_as(
         &self,
         person: Option<&Person>,
         request_id: &[u8],
         stated_user: &str,
         body: Command,
-    ) -> Result<(), Status> {
+    ) -> Result<String, Status> {
         let (id, actor) = (requests::request_id(request_id)?, requests::user(person, stated_user)?);
         let cmd = self.restricted(person, Cmd { request: Some(id), actor, body })?;
-        self.check_before_proposing(person, &cmd).await?;
-        self.committed(self.replica.propose(cmd).await).map(drop).map_err(|refusal| explain_rejection(refusal, person))
+        let warning = self.check_before_proposing(person, &cmd).await?;
+        self.committed(self.replica.propose(cmd).await).map_err(|refusal| explain_rejection(refusal, person))?;
+        Ok(warning)
     }
 
     /// The service's status, with the planner's explanation if it waits for a queued instance.

@@ -86,19 +86,19 @@ impl<'a> Group<'a> {
 #[derive(Default)]
 struct Totals {
     counts: v1::QueueGroup,
-    /// The tenants of the counted jobs.
-    tenants: BTreeSet<TenantId>,
+    /// What decides the caps on the counted jobs.
+    cap_keys: BTreeSet<statemachine::rules::caps::CapKey>,
 }
 
 impl Totals {
     fn add_running(&mut self, job: &Job, gpu_milli: u64) {
-        self.tenants.insert(job.tenant);
+        self.cap_keys.insert(job.cap_key());
         self.counts.running_jobs += 1;
         self.counts.held_gpu_milli += gpu_milli;
     }
 
     fn add_waiting(&mut self, job: &Job, waiting: Waiting) {
-        self.tenants.insert(job.tenant);
+        self.cap_keys.insert(job.cap_key());
         let counts = &mut self.counts;
         counts.waiting_jobs += waiting.tasks;
         counts.blocked_jobs += waiting.tasks.saturating_sub(waiting.eligible);
@@ -207,10 +207,10 @@ impl<'a> Summary<'a> {
     fn finish(self) -> v1::QueueSummary {
         let Self { state, capacity, groups: totals, total, .. } = self;
         let mut groups = Vec::new();
-        for (group, Totals { counts, tenants }) in totals {
+        for (group, Totals { counts, cap_keys }) in totals {
             let (limits, gpus) = match group {
-                Group::User(user) => (limits::of(state, &tenants, Some(user)), None),
-                Group::Tenant(_) => (limits::of(state, &tenants, None), None),
+                Group::User(_) => (limits::of(state, &cap_keys, true), None),
+                Group::Tenant(_) => (limits::of(state, &cap_keys, false), None),
                 Group::Partitions(_) => (Vec::new(), Some(capacity.of_partitions(state, &group.name(state)))),
                 Group::GpuTypes(types) => (Vec::new(), Some(capacity.of_types(types))),
                 Group::NoGpus => (Vec::new(), None),
