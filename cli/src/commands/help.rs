@@ -19,7 +19,7 @@ const GROUPS: [(&str, &str); 6] = [
         "init submit run wait logs show why exec attach forward ssh ssh-config fetch rm cancel hold release \
          requeue resubmit update service",
     ),
-    ("Cluster status", "queue top open nodes topology history report"),
+    ("Cluster status", "queue top open nodes topology history report rules"),
     (
         "Administration",
         "node gpu site tenant priority license partition reservation policy people token invite audit \

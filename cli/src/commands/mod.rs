@@ -19,7 +19,7 @@ use client::commands::jobs::{
     attach, cancel, control, exec, fetch, forward, init, logs, resubmit, rm, run, show, ssh, submit, update, wait, why,
 };
 use client::commands::nodes::{node, topology};
-use client::commands::scheduler::{license, partition, policy, priority, reservation, tenant};
+use client::commands::scheduler::{license, partition, policy, priority, reservation, rules, tenant};
 use client::commands::status::{history, open, queue, report, top};
 use client::commands::{bench, federation, services, site, verify};
 use client::exit::{Failure, Outcome};
@@ -104,6 +104,8 @@ pub enum Command {
     Top(top::Args),
     /// Open the dashboard in your browser, logged in as you
     Open(open::Args),
+    /// List the site's rules that bind you, and your usage of their caps
+    Rules(rules::Args),
     /// Export, compare or apply the cluster's configuration as one file
     Site(site::Args),
     /// Manage tenants: groups of users with shares, guarantees and limits
@@ -304,6 +306,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Tenant(args) => tenant::run(args, global),
         Command::Priority(args) => priority::run(args, global),
         Command::Clusters(args) => federation::run(args, global),
+        Command::Rules(args) => rules::run(args, global),
         Command::License(args) => license::run(args, global),
         Command::Partition(args) => partition::run(args, global),
         Command::Reservation(args) => reservation::run(args, global),

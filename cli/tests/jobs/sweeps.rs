@@ -193,7 +193,8 @@ fn commands_accept_job_names_in_place_of_ids() {
     let script = "[ $ARES_ATTEMPT = 2 ] || { echo >best.pt; exit 1; }";
     let job =
         cluster.submit(&["--name=train", "--nodelist=n[2]", "--retries=1", "--retry-initial=1s", "--persist="], script);
-    let next = cluster.submit(&["--name=train_1", "--hold", "--after=afterok:train", "--exclude=n[1,2]"], "true");
+    let next = cluster
+        .submit(&["--name=train_1", "--hold", "--after=afterok:train", "--exclude=n[1,2]", "--wait-for-nodes"], "true");
     cluster.ares(&["wait", "train"]).ok();
     for command in ["show", "why", "logs", "fetch", "history"] {
         assert_eq!(cluster.ares(&[command, "train"]).ok().out, cluster.ares(&[command, &job]).ok().out, "{command}");

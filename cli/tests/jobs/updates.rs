@@ -59,8 +59,11 @@ fn update_changes_the_resources_and_dependencies_of_a_pending_job() {
     nodes_and_tasks_of_a_batch_script(&site);
     a_batch_script(&site);
     let expected = ["No mail will be sent", "ares server --mail-program"];
-    site.cluster.ares(&["submit", "--hold", "--mail-type", "END", "--", "true"]).ok().says(&expected);
-    site.run(&["sbatch", "--hold", "--mail-type=END", "--wrap=true"]).ok().says(&expected);
+    site.cluster
+        .ares(&["submit", "--hold", "--wait-for-nodes", "--mail-type", "END", "--", "true"])
+        .ok()
+        .says(&expected);
+    site.run(&["sbatch", "--hold", "--wait-for-nodes", "--mail-type=END", "--wrap=true"]).ok().says(&expected);
 }
 
 fn gpus_and_parents(site: &Site) {
@@ -162,7 +165,7 @@ fn a_batch_script(site: &Site) {
     assert_eq!(cluster.json(&["show", &job])["partitions"], serde_json::json!(["far"]));
     let named = format!("jobid={job}");
     cluster.ares(&["update", &job, "--partition", "none-such"]).refused(3, &["the cluster has debug, far"]);
-    site.run(&["scontrol", "update", &named, "partition=debug"]).code(1).says(&["time limit is invalid"]);
+    site.run(&["scontrol", "update", &named, "partition=debug"]).code(1).says(&["requires time-limit"]);
     site.run(&["scontrol", "update", &named, "gres=mps:50"]).code(1).says(&["gpu:N"]);
     site.out(&["scontrol", "update", &named, "partition=debug", "timelimit=10"]);
     assert_eq!(cluster.json(&["show", &job])["constraint"], "a!=b");

@@ -62,7 +62,7 @@ fn totals_count_arrays_gangs_and_shares() {
     assert_eq!(rows(cluster, "user", &[&array, "--state", "pending"]), ["bob 0 0 8 8 8"]);
 
     let users = cluster.json(&["queue", "--by", "user"]);
-    let limit = |tenant, per_user, limit: f64| json!({ "tenant": tenant, "per_user": per_user, "resource": "GPUS", "gpu_type": null, "used": 4.0, "limit": limit });
+    let limit = |tenant, per_user, limit: f64| json!({ "tenant": tenant, "rule": null, "per_user": per_user, "resource": "GPUS", "gpu_type": null, "used": 4.0, "limit": limit });
     assert_eq!(users[0]["limits"], json!([limit("vision", true, 4.0), limit("lab", false, 12.0)]));
     assert_eq!(users[1]["longest_wait_ms"], Value::Null, "only blocked jobs wait");
     let waited_ms = || cluster.json(&["queue", "--by", "user"])[0]["longest_wait_ms"].as_u64().expect("a wait");
@@ -90,7 +90,7 @@ fn totals_count_arrays_gangs_and_shares() {
     slurm_filters_select(&site, "-p main -q normal -u ann,cy", &[&gang, &plain, &over_limit]);
     slurm_filters_select(&site, "-q low", &[&held]);
     slurm_filters_select(&site, "-L solver", &[&held]);
-    replicas_send_only_matching_jobs(cluster, &held);
+    replicas_send_only_matching_jobs(cluster, &plain, &held);
 
     site.cluster.kill_agent("more");
     site.cluster.until("a silent node has no measurements", |cluster| {
@@ -128,12 +128,13 @@ fn slurm_filters_select(site: &Site, filter: &str, expected: &[&String]) {
 }
 
 /// The Slurm commands filter again, so they would hide a filter that the replica ignores.
-fn replicas_send_only_matching_jobs(cluster: &Cluster, held: &str) {
+fn replicas_send_only_matching_jobs(cluster: &Cluster, plain: &str, held: &str) {
     let names = |name: &str| vec![name.to_owned()];
     let except_users = vec!["ann".to_owned(), "bob".to_owned()];
+    let plain: u64 = plain.parse().expect("an ID");
     let held: u64 = held.parse().expect("an ID");
     for (filter, expected) in [
-        (JobFilter { except_users, partitions: names("main"), ..Default::default() }, vec![held]),
+        (JobFilter { except_users, partitions: names("main"), ..Default::default() }, vec![plain, held]),
         (JobFilter { priority_classes: names("low"), ..Default::default() }, vec![held]),
         (JobFilter { devices: names("solver"), ..Default::default() }, vec![held]),
         (JobFilter { reservations: names("none"), ..Default::default() }, Vec::new()),

@@ -7,6 +7,7 @@ mod planned_starts;
 mod preemption;
 mod racks;
 mod reservations;
+mod rules;
 mod set_commands;
 mod site;
 mod site_import;

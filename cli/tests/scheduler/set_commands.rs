@@ -118,6 +118,6 @@ fn concurrent_changes_of_different_settings_all_count() {
             scope.spawn(move || assert!(command.output().unwrap().status.success()));
         }
     });
-    let expected = json!({ "max-limit": "3h", "default-limit": "2m", "constraint": "a", "tenants": ["vision"] });
+    let expected = json!({ "max-limit": "3h", "default-limit": "2m", "constraint": "a", "tenants": ["vision"], "owners": ["research"] });
     assert_eq!(cluster.json(&["site", "export"])["partitions"]["short"], expected);
 }

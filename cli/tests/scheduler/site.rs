@@ -196,7 +196,8 @@ fn settings_that_fit_no_node_get_a_warning() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &["--gpus", "sim:dgx1-v100", "--label", "rack=r1"]);
     cluster.until_ready(1);
-    let valid = "defaults = { gpu-type = 'v100-32gb', constraint = 'rack' }\npartitions.p.constraint = 'rack=r1'\n\
+    let valid = "defaults = { gpu-type = 'v100-32gb', constraint = 'rack' }\n\
+                 partitions.p = { constraint = 'rack=r1', default = true }\n\
                  tenants = { a.guarantee.v100 = 6, b = { guarantee.v100 = 2, limit-types.v100 = 4 } }";
     assert!(!site(&cluster, &["diff"], valid).code(1).err.contains("WARNING"));
     for (right, wrong, warning) in [
@@ -234,9 +235,21 @@ fn a_setting_that_cannot_work_warns_alike_in_its_command_and_in_a_file() {
         err.lines().filter(|line| line.starts_with("WARNING")).map(str::to_owned).collect()
     };
     for (command, table, word) in [
-        ("partition set p --constraint a100|h100", "partitions.p.constraint = 'a100|h100'", "a100 or h100"),
-        ("partition set p --constraint v100&rack!=r1", "partitions.p.constraint = 'v100&rack!=r1'", "v100&rack!=r1"),
-        ("partition set p --constraint v100&rack", "partitions.p.constraint = 'v100&rack'", ""),
+        (
+            "partition set p --default --constraint a100|h100",
+            "partitions.p = { default = true, constraint = 'a100|h100' }",
+            "a100 or h100",
+        ),
+        (
+            "partition set p --default --constraint v100&rack!=r1",
+            "partitions.p = { default = true, constraint = 'v100&rack!=r1' }",
+            "v100&rack!=r1",
+        ),
+        (
+            "partition set p --default --constraint v100&rack",
+            "partitions.p = { default = true, constraint = 'v100&rack' }",
+            "",
+        ),
         (
             "tenant create a --members * --limit-types v10:1",
             "tenants.a = { members = '*', limit-types.v10 = 1 }",

@@ -151,7 +151,7 @@ fn a_partition_sets_the_default_and_maximum_time_limit_of_its_jobs() {
     assert_eq!(site.out(&["sinfo", "-h", "-o", "%P %l"]), "short* 1:00:00");
     let job = site.out(&["sbatch", "--parsable", "--hold", "--wrap", "true"]);
     assert_eq!(site.out(&["squeue", "-h", "-j", &job, "-o", "%P %l %T %r"]), "short 10:00 PENDING JobHeldUser");
-    site.run(&["sbatch", "--time=2:00:00", "--wrap", "true"]).code(1).says(&["Requested time limit is invalid"]);
+    site.run(&["sbatch", "--time=2:00:00", "--wrap", "true"]).code(1).says(&["requires time-limit"]);
     site.run(&["sbatch", "-p", "none", "--wrap", "true"]).code(1).says(&["invalid partition specified: none"]);
     site.run(&["sbatch", "--bbf=x", "--wrap", "true"])
         .code(1)
@@ -323,11 +323,11 @@ fn a_job_without_a_gpu_type_can_run_on_nodes_of_two_types() {
         let nodes = read(&site.here, "out");
         assert!(["new,old\n", "old,new\n"].contains(&nodes.as_str()), "{gpus}: {nodes}");
     }
-    let typed = site.batch(&["--hold", "-N2", "--gres=gpu:h100:1", "--wrap=true"]);
+    let typed = site.batch(&["--hold", "--wait-for-nodes", "-N2", "--gres=gpu:h100:1", "--wrap=true"]);
     assert_eq!(site.cluster.json(&["show", &typed])["mix_types"], false);
 
     // The advice for a job of sbatch is a command that works.
-    let absent = site.batch(&["-N1", "--gres=gpu:a100:1", "--wrap=true"]);
+    let absent = site.batch(&["--wait-for-nodes", "-N1", "--gres=gpu:a100:1", "--wrap=true"]);
     let why = site.cluster.ares(&["why", &absent]).ok().out;
     let advice = why.split("ares update").nth(1).and_then(|rest| rest.split(':').next()).expect(&why);
     site.cluster.ares(&Vec::from_iter(["update"].into_iter().chain(advice.split_whitespace()))).ok();

@@ -49,6 +49,7 @@ class Fields(TypedDict, total=False):
     nodelist: Sequence[str]
     nodes: int
     parent: Mapping[str, int | str]
+    partitions: Sequence[str]
     priority: int
     priority_class: str
     rank_variables: bool
@@ -70,5 +71,6 @@ class Fields(TypedDict, total=False):
     tenant: str
     topology: str
     upload_directory: str
+    wait_for_nodes: bool
     warning: Mapping[str, bool | int]
     workdir: str

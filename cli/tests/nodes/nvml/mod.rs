@@ -327,7 +327,7 @@ fn a_graphics_process_does_not_block_a_gpu_but_a_compute_process_does() {
     let cluster = start_agent(&node);
     await_nodes(&cluster, &format!("of user {} uses it outside Ares", account()));
     let job = cluster.submit(&["--gpus", "1", "--min-gpu-mem", "19G", "--gpu-type", "rtx4000sffada-20gb"], "true");
-    let too_large = cluster.submit(&["--gpus", "1", "--min-gpu-mem", "70G"], "true");
+    let too_large = cluster.submit(&["--gpus", "1", "--min-gpu-mem", "70G", "--wait-for-nodes"], "true");
     assert_eq!(cluster.json(&["show", &job])["state"], "PENDING");
     node.set(format!("{python}/type"), "");
     cluster.until_state(&job, "SUCCEEDED");

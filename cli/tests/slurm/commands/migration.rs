@@ -13,6 +13,8 @@ fn results_match_those_recorded_from_slurm() {
         cluster.agent(node, &["--gpus", "sim:hgx-h100"]);
     }
     cluster.until("all nodes are ready", |cluster| cluster.ares(&["nodes"]).out.matches("READY").count() == 4);
+    // Slurm lets a job without GPUs take a whole node.
+    cluster.ares(&["policy", "set", "--cpu-job-share", "1"]).ok();
     let site = Site::on(cluster);
     // This one needs idle nodes.
     compare(&site, "slurm-values", &["--every=5"]);

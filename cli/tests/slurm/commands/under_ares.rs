@@ -65,12 +65,12 @@ fn the_job_is_that_of_sbatch(site: &Site) {
         ("--gres=gpu:2 --mem-per-gpu=1G -t 5", "--gpus 1 -t 2h", "--gpus=1 -t 120"),
         ("--mem-per-cpu=1G -c4", "--mem 2GiB", "--mem=2G"),
     ] {
-        site.script("job.sh", &format!("#SBATCH {directives}\ntrue"));
+        site.script("job.sh", &format!("#SBATCH {directives} --wait-for-nodes\ntrue"));
         let line = |options: &'static str| options.split_whitespace().chain(["--hold", "job.sh", "a b"]);
         let expected = request(site, &site.batch(&Vec::from_iter(line(theirs))));
         assert_eq!(request(site, &submit(site, &Vec::from_iter(line(ours)))), expected, "{directives} under {ours}");
 
-        site.script("job.sh", &format!("#ARES {ours}\n#SBATCH {directives}\ntrue"));
+        site.script("job.sh", &format!("#ARES {ours}\n#SBATCH {directives} --wait-for-nodes\ntrue"));
         assert_eq!(request(site, &submit(site, &Vec::from_iter(line("")))), expected, "{directives} and #ARES {ours}");
     }
 }
@@ -107,7 +107,7 @@ fn the_project_supplies_defaults(site: &Site) {
     let project = site.here.join("ares.toml");
     std::fs::write(&project, "gpus = 2\ntime-limit = '1h'\nrank-variables = 'on'\nnice = 5\n").expect("a file");
     for (directives, gpus, minutes) in [("-t 5", 2, 5), ("--gres=gpu:1", 1, 60)] {
-        site.script("job.sh", &format!("#SBATCH {directives}\ntrue"));
+        site.script("job.sh", &format!("#SBATCH {directives} --wait-for-nodes\ntrue"));
         let shown = site.cluster.json(&["show", &submit(site, &["--hold", "job.sh"])]);
         let found = ["gpus_per_rank", "limit_ms", "nice", "rank_variables"].map(|field| shown[field].clone());
         assert_eq!(Value::from(found), serde_json::json!([gpus, minutes * 60_000, 5, false]), "{directives}");

@@ -111,6 +111,7 @@ impl NeedsLevel for v1::ApplySiteRequest {
             .or_else(|| site.tenants.iter().find_map(NeedsLevel::new_field))
             .or_else(|| site.priorities.iter().find_map(NeedsLevel::new_field))
             .or_else(|| site.partitions.iter().find_map(NeedsLevel::new_field))
+            .or_else(|| site.rules.as_ref()?.rules.first().map(|_| NewField { flag: "[rules]", key: "rules" }))
     }
 }
 
@@ -200,7 +201,7 @@ mod tests {
         let v1::SteerJobRequest { request_id: _, job_id: _, user: _, reason: _, as_operator: _ } = Default::default();
         let v1::SteerTasksRequest { request_id: _, array_job_id: _, ranges: _, user: _, reason: _, as_operator: _ } =
             Default::default();
-        let v1::Site { policy: _, job_defaults: _, tenants: _, priorities: _, partitions: _, licenses: _, roles: _ } =
+        let v1::Site { policy: _, job_defaults: _, tenants: _, priorities: _, partitions: _, licenses: _, roles: _, rules: _ } =
             Default::default();
         let v1::Priority { name: _, value: _, tenants: _, preempts: _, preemptible: _, across_tenants: _ } =
             Default::default();

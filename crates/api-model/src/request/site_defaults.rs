@@ -32,6 +32,7 @@ impl Key {
 }
 
 pub(super) const PERSIST: &str = "persist";
+const TIME_LIMIT: &str = "time-limit";
 const GPU_TYPE: &str = "gpu-type";
 const GPU_MODEL_FIELDS: &[&str] = &["gpu_type", "gpu_types", "min_gpu_mem", "min_gpu_mem_mib"];
 const SIZE_FIELDS: &[&str] =
@@ -52,7 +53,7 @@ pub const KEYS: &[Key] = &[
     Key::new("constraint", &["constraint"], takes_any_node,
         |job, site| fill(&mut job.shape.constraint, &site.shape.constraint)),
     Key::new("nice", &["nice"], always, |job, site| fill(&mut job.spec.nice, &site.spec.nice)),
-    Key::new("time-limit", &["time_limit", "limit_ms"], always,
+    Key::new(TIME_LIMIT, &["time_limit", "limit_ms"], always,
         |job, site| fill(&mut job.spec.limit_ms, &site.spec.limit_ms)),
     Key::new("kill-grace", &["kill_grace", "kill_grace_ms"], always,
         |job, site| replace(&mut job.spec.kill_grace_ms, &site.spec.kill_grace_ms, &[0, kill_grace_ms(job.spec.lease_ttl_ms)])),
@@ -91,6 +92,11 @@ pub fn explicit_options(is_set: &dyn Fn(&str) -> bool) -> Vec<String> {
 /// Whether the job does without a persistent directory, which it would have by default.
 pub fn is_persist_off(spec: &v1::JobSpec) -> bool {
     names_persist(spec) && spec.body.as_ref().is_some_and(|body| body.persist.is_empty())
+}
+
+/// Whether the user has asked for no time limit, as opposed to leaving it open.
+pub fn wants_no_time_limit(spec: &v1::JobSpec) -> bool {
+    spec.limit_ms == 0 && spec.explicit_options.iter().any(|name| name == TIME_LIMIT)
 }
 
 fn names_persist(spec: &v1::JobSpec) -> bool {

@@ -136,6 +136,17 @@ fn job() -> v1::Job {
             text: "tasks 5-9 held by operator oscar: fills the disk".into(),
         }],
         top_by: "oscar".into(),
+        rules: vec!["share".into()],
+        defaults: vec![v1::GivenDefault {
+            setting: Some(v1::RuleSetting {
+                table: "default".into(),
+                key: "time-limit".into(),
+                names: Vec::new(),
+                range: Some(v1::NumberRange { least: 3_600_000, most: Some(3_600_000) }),
+            }),
+            source: "rule all".into(),
+        }],
+        charged_gpu_milli: 4_000,
         image_digest: "sha256:0f".into(),
         removals: vec![v1::FileRemoval {
             paths: vec!["c/6".into()],

@@ -51,6 +51,12 @@ pub struct Job {
     pub notes: Vec<JobNote>,
     /// The operator who put it at the top of the queue.
     pub top_by: Option<String>,
+    /// The site's named rules that match it, until it ends.
+    pub rules: Vec<String>,
+    /// The values that its user left open. They are recorded only at a site with named rules.
+    pub defaults: Vec<super::GivenDefault>,
+    /// What its running attempt counts as, if its cores or memory block further GPUs.
+    pub charged_gpus: Option<f64>,
     /// The warning that its GPUs are idle.
     pub idle_warning: Option<String>,
     /// A waiting job's latest start, assuming that other jobs keep to their time limits; null if unknown.
@@ -356,6 +362,9 @@ impl Job {
             reason_code: non_empty(&job.reason_code),
             notes: job.notes.iter().map(JobNote::new).collect(),
             top_by: non_empty(&job.top_by),
+            rules: job.rules.clone(),
+            defaults: job.defaults.iter().map(super::GivenDefault::new).collect(),
+            charged_gpus: (job.charged_gpu_milli > 0).then(|| job.charged_gpu_milli as f64 / 1000.0),
             idle_warning: non_empty(&job.idle_warning),
             latest_start: Timestamp::optional(job.latest_start_unix_ms),
             attempt: job.attempt,

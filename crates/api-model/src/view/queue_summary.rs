@@ -70,8 +70,10 @@ impl QueueGroup {
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
 pub struct QueueLimit {
-    /// The tenant that sets it. It covers the tenants below.
+    /// The tenant that sets it, and it covers the tenants below. With `rule`: the tenant that it counts, or empty.
     pub tenant: String,
+    /// The rule that sets it.
+    pub rule: Option<String>,
     /// It applies to each user, not to the tenant as a whole.
     pub per_user: bool,
     /// GPUS, CORES, MEM_MIB or JOBS.
@@ -86,6 +88,7 @@ impl QueueLimit {
         let amount = |amount: u64| if limit.resource == "GPUS" { fraction(amount) } else { amount as f64 };
         Self {
             tenant: limit.tenant.clone(),
+            rule: non_empty(&limit.rule),
             per_user: limit.per_user,
             resource: limit.resource.clone(),
             gpu_type: non_empty(&limit.gpu_type),
@@ -97,13 +100,16 @@ impl QueueLimit {
 
 /// `6/8 GPUs per user in lab`, `12/16 h100 GPUs of tenant lab`.
 fn describe_limit(limit: &v1::QueueLimit) -> String {
-    let v1::QueueLimit { tenant, per_user, resource, gpu_type, used, limit } = limit;
+    let v1::QueueLimit { tenant, rule, per_user, resource, gpu_type, used, limit } = limit;
     let amounts = match resource.as_str() {
         "GPUS" if gpu_type.is_empty() => format!("{}/{} GPUs", format_gpus(*used), format_gpus(*limit)),
         "GPUS" => format!("{}/{} {gpu_type} GPUs", format_gpus(*used), format_gpus(*limit)),
         "MEM_MIB" => format!("{}/{}", memory(*used), memory(*limit)),
         other => format!("{used}/{limit} {}", other.to_lowercase()),
     };
+    if !rule.is_empty() {
+        return format!("{amounts} {} rule {rule}", if *per_user { "per user in" } else { "of" });
+    }
     format!("{amounts} {} {tenant}", if *per_user { "per user in" } else { "of tenant" })
 }
 

@@ -22,7 +22,7 @@ pub struct ExceedingJobs {
 
 impl ExceedingJobs {
     pub fn new(jobs: v1::ExceedingJobs) -> Self {
-        let v1::ExceedingJobs { setting, count, job_ids, command } = jobs;
+        let v1::ExceedingJobs { setting, count, job_ids, command, services: _ } = jobs;
         Self { setting, count, job_ids, command }
     }
 }

@@ -89,6 +89,9 @@ pub fn refused(error: proto::Error) -> SlurmError {
                       --members +NAME, and open a partition with ares partition set --tenants";
         return failure.advise(advice).into();
     }
+    if failure.reason == reason::RULE_REFUSED.name {
+        return SlurmError::from(failure).with_context("Job violates accounting/QOS policy");
+    }
     if failure.reason == reason::NEVER_FITS.name {
         return SlurmError::from(failure).with_context("Requested node configuration is not available");
     }

@@ -179,7 +179,7 @@ fn fill_partitions(draft: &mut Draft, line: &Line, chosen: &[&v1::Partition]) {
     }
     // The cluster replaces the value by the partitions that it has stored.
     let names: Vec<&str> = chosen.iter().map(|partition| partition.name.as_str()).collect();
-    draft.add_variable("SLURM_JOB_PARTITION", &names.join(","));
+    draft.add_variable("SLURM_JOB_PARTITION", names.join(","));
 }
 
 /// Returns the requested time limit; 0 for none.

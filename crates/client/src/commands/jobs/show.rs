@@ -208,6 +208,9 @@ fn print_state(job: &v1::Job, name: &str) {
     if !job.top_by.is_empty() {
         line("Top", &format!("{} put it at the top of the queue", job.top_by));
     }
+    line("Rules", &job.rules.join(", "));
+    line("Defaults", &view::describe_defaults(job));
+    line("Counts as", &view::describe_charge(job));
     line("Guest", &if job.home.is_empty() { String::new() } else { format!("job {} of a partner", job.home) });
     if let Some(v1::Lent { cluster, job_id, since_unix_ms, .. }) = &job.lent {
         let there = if *job_id == 0 { String::new() } else { format!(", as its job {job_id}") };

@@ -3,7 +3,14 @@
 use proto::v1;
 
 pub(crate) fn warn(groups: &[v1::ExceedingJobs]) {
-    for v1::ExceedingJobs { setting, count, job_ids, command } in groups {
+    for v1::ExceedingJobs { setting, count, job_ids, command, services } in groups {
+        if !services.is_empty() {
+            eprintln!(
+                "WARNING: new instances of {} would be refused: deploy them within the rules.",
+                services.join(", ")
+            );
+            continue;
+        }
         let maximum = if setting == "limit-gpus" { "a limit on GPUs" } else { setting.as_str() };
         let (jobs, which) = match count {
             1 => ("1 waiting job exceeds".to_owned(), "it".to_owned()),
@@ -12,8 +19,13 @@ pub(crate) fn warn(groups: &[v1::ExceedingJobs]) {
             }
             _ => (format!("{count} waiting jobs exceed"), "them".to_owned()),
         };
-        let advice =
-            if command.starts_with("ares cancel") { "No smaller request fits. To cancel" } else { "To change" };
+        let advice = if !command.starts_with("ares cancel") {
+            "To change"
+        } else if setting.starts_with(vocabulary::site::RULES) {
+            "To cancel"
+        } else {
+            "No smaller request fits. To cancel"
+        };
         eprintln!("WARNING: {jobs} {maximum}. {advice} {which}: {command}");
     }
 }

@@ -8,6 +8,8 @@ pub mod partition;
 pub mod policy;
 pub mod priority;
 pub mod reservation;
+mod rule_warnings;
+pub mod rules;
 pub(crate) mod settings;
 pub mod tenant;
 mod tenant_warnings;

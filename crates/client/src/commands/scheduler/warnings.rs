@@ -12,7 +12,7 @@ use vocabulary::site::{DEFAULTS, PARTITIONS, PRIORITIES};
 use super::object_key::path;
 use super::priority::needs_tenant_list;
 use super::tenant::is_closed_by_default;
-use super::tenant_warnings;
+use super::{rule_warnings, tenant_warnings};
 use crate::commands::access::offboard::NO_ROLE;
 use crate::connect::calls::read_mode;
 use crate::connect::unknown_users;
@@ -70,6 +70,9 @@ fn about_site(site: &v1::Site, facts: &ClusterFacts) -> Vec<String> {
     let mut types: BTreeSet<String> = default_shape.gpu_types.iter().map(|name| without_size(name).into()).collect();
     let by_type = site.tenants.iter().flat_map(|tenant| [&tenant.guaranteed, &tenant.limit_by_type]).flatten();
     types.extend(by_type.flat_map(|types| types.counts.keys().cloned()));
+    types.extend(rule_warnings::capped_types(site));
+    let unknown = rule_warnings::names(site, "gpu-type").filter(|name| about_gpu_type(name, nodes).is_some());
+    types.extend(unknown.map(|name| without_size(name).to_owned()));
     let mut warnings = Vec::from_iter(types.iter().filter_map(|name| about_gpu_type(name, nodes)));
 
     warnings.extend(tenant_warnings::collect(site, nodes, facts.is_closed_by_default));
@@ -81,8 +84,10 @@ fn about_site(site: &v1::Site, facts: &ClusterFacts) -> Vec<String> {
     warnings.extend(about_unmarked_default(&site.partitions));
     warnings.extend(site.priorities.iter().filter_map(|class| about_class(class, &site.priorities)));
     if facts.is_closed_by_default {
-        warnings.extend(site.priorities.iter().filter_map(about_closed_class));
+        let ungranted = site.priorities.iter().filter(|class| !rule_warnings::grants_class(site, &class.name));
+        warnings.extend(ungranted.filter_map(about_closed_class));
     }
+    warnings.extend(rule_warnings::collect(site));
     warnings
 }
 
@@ -164,10 +169,10 @@ fn about_new_users(client: &Client, before: &v1::Site, after: &v1::Site) -> Opti
     unknown_users::remark(client, users(after).difference(&users(before)).cloned().collect())
 }
 
-/// Everyone who has a role or is listed in a tenant.
+/// Everyone who has a role or is listed in a tenant or a rule.
 fn users(site: &v1::Site) -> BTreeSet<String> {
     let with_roles = site.roles.iter().filter(|(name, role)| !name.is_empty() && *role != NO_ROLE);
     let lists = site.tenants.iter().flat_map(|tenant| [&tenant.owners, &tenant.members, &tenant.default_for]).flatten();
     let listed = lists.flat_map(|list| &list.names).filter(|name| !is_wildcard(name));
-    with_roles.map(|(name, _)| name).chain(listed).cloned().collect()
+    with_roles.map(|(name, _)| name).chain(listed).chain(rule_warnings::names(site, "user")).cloned().collect()
 }

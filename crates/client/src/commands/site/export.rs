@@ -4,7 +4,7 @@
 use api_model::view::{non_empty, spelled};
 use proto::v1;
 use serde_json::{Map, Value, json};
-use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, TENANTS};
+use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, RULES, TENANTS};
 
 use crate::commands::scheduler::{object_key, settings};
 use crate::config::{format_key, format_value};
@@ -25,7 +25,7 @@ impl Object {
 
 /// In file order.
 pub(super) fn objects(site: v1::Site) -> Vec<Object> {
-    let v1::Site { policy, job_defaults, tenants, priorities, partitions, licenses, mut roles } = site;
+    let v1::Site { policy, job_defaults, tenants, priorities, partitions, licenses, mut roles, rules } = site;
     let mut objects = Vec::new();
     let mut add = |section: &'static str, values: Map<String, Value>| {
         objects.extend(values.into_iter().map(|(name, value)| Object { section, name, value }));
@@ -36,6 +36,8 @@ pub(super) fn objects(site: v1::Site) -> Vec<Object> {
     add(TENANTS, tenants.iter().map(|tenant| (tenant.name.clone(), settings::export(tenant))).collect());
     add(PRIORITIES, priorities.into_iter().map(priority_table).collect());
     add(PARTITIONS, partitions.into_iter().map(partition_table).collect());
+    let rules = rules.unwrap_or_default().rules;
+    add(RULES, rules.iter().map(|rule| (rule.name.clone(), api_model::view::rule_table(rule).into())).collect());
     add(LICENSES, licenses.into_iter().map(|(name, count)| (name, json!(count))).collect());
     add(ROLES, roles.into_iter().map(|(name, role)| (name, json!(role))).collect());
     objects

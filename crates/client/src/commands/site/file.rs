@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use api_model::request::site_defaults::KEYS;
 use clap::{Arg, Args, Command};
-use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, TENANTS};
+use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, RULES, TENANTS};
 
 use crate::commands::scheduler::object_key::DEFAULT_ROLE;
 use crate::commands::scheduler::{partition, policy, priority, tenant};
@@ -15,7 +15,7 @@ use crate::job;
 use crate::submit::directives::Directive;
 use crate::submit::job_file::parse::directive;
 
-const SECTIONS: [&str; 7] = [POLICY, DEFAULTS, TENANTS, PRIORITIES, PARTITIONS, LICENSES, ROLES];
+const SECTIONS: [&str; 8] = [POLICY, DEFAULTS, TENANTS, PRIORITIES, PARTITIONS, RULES, LICENSES, ROLES];
 /// Comma-separated options that the file has as lists, and as tables of counts.
 pub(super) const LIST_KEYS: [&str; 5] = ["owners", "members", "default-for", "tenants", "idle-exempt"];
 pub(super) const COUNT_KEYS: [&str; 2] = ["guarantee", "limit-types"];
@@ -23,7 +23,7 @@ pub(super) const COUNT_KEYS: [&str; 2] = ["guarantee", "limit-types"];
 #[derive(Clone, Debug, Default)]
 pub(super) struct Object {
     pub section: &'static str,
-    /// Empty for the policy, the job defaults and the default role.
+    /// Empty for the policy, the job defaults, the default role, and the table of all rules.
     pub name: String,
     pub span: Range<usize>,
     pub settings: Vec<Directive>,
@@ -52,6 +52,16 @@ pub(super) fn parse(source: &Source) -> Result<Vec<Object>, Failure> {
     for entry in config::parse(source)? {
         match SECTIONS.into_iter().find(|section| *section == entry.key) {
             Some(section @ (POLICY | DEFAULTS)) => objects.push(table(source, section, "", &entry)?),
+            Some(RULES) => {
+                // Even an empty table replaces the cluster's rules.
+                objects.push(Object { section: RULES, span: entry.key_span.clone(), ..Object::default() });
+                for rule in entry.children(source)? {
+                    if rule.key.is_empty() {
+                        return Err(source.error_at(&rule.key_span, "a name cannot be empty"));
+                    }
+                    objects.push(super::rules::read(source, &rule)?);
+                }
+            }
             Some(section) => {
                 let read = if [LICENSES, ROLES].contains(&section) { scalar } else { table };
                 for child in entry.children(source)? {

@@ -9,6 +9,7 @@ mod export;
 mod file;
 mod import;
 mod request;
+mod rules;
 mod schema;
 #[cfg(test)]
 mod tests;
@@ -34,7 +35,7 @@ use file::Object;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The file has the policy, job defaults, tenants, priority classes, partitions,
-licenses and roles. A key that an object omits returns to its default.
+rules, licenses and roles. A key that an object omits returns to its default.
 
 EXAMPLES:
   ares site export >site.toml
@@ -96,8 +97,12 @@ fn apply(args: &FileArgs, dry_run: bool, global: &Global) -> Outcome {
     let client = client(global)?;
     let runtime = runtime()?;
     let send = |objects: &[Object], dry_run: bool| -> Result<v1::ApplySiteReply, Failure> {
-        let site = Some(request::build(objects)?);
-        let request = v1::ApplySiteRequest { request_id: proto::request_id(), site, prune: args.prune, dry_run };
+        let mut site = request::build(objects)?;
+        if args.prune {
+            site.rules.get_or_insert_default();
+        }
+        let request =
+            v1::ApplySiteRequest { request_id: proto::request_id(), site: Some(site), prune: args.prune, dry_run };
         runtime.block_on(require_level_of(&client, &request))?;
         Ok(runtime.block_on(client.apply_site(request))?)
     };

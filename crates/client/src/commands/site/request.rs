@@ -6,7 +6,7 @@ use api_model::request::defaults::RETRIES;
 use clap::FromArgMatches;
 use proto::{Message, v1};
 use vocabulary::Cause;
-use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, TENANTS};
+use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, RULES, TENANTS};
 
 use super::file::{self, Object};
 use crate::commands::scheduler::{partition, policy, priority, tenant};
@@ -35,6 +35,8 @@ fn add(site: &mut v1::Site, object: &Object) -> Result<(), Failure> {
         TENANTS => site.tenants.push(tenant::request(arguments(object)?, false)?),
         PRIORITIES => site.priorities.push(priority::request(arguments(object)?, &[]).0),
         PARTITIONS => site.partitions.push(partition::request(arguments(object)?)?.0),
+        RULES if object.name.is_empty() => site.rules = Some(Default::default()),
+        RULES => site.rules.get_or_insert_default().rules.push(super::rules::request(object)?),
         LICENSES => {
             let count = object.value.parse().map_err(|_| Failure::usage("the count must be a positive integer"))?;
             site.licenses.insert(object.name.clone(), count);

@@ -2,7 +2,7 @@
 
 use api_model::request::site_defaults::KEYS;
 use serde_json::{Value, json};
-use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, TENANTS};
+use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, RULES, TENANTS};
 
 use super::file::{self, COUNT_KEYS, LIST_KEYS};
 use crate::commands::scheduler::object_key::DEFAULT_ROLE;
@@ -24,6 +24,7 @@ pub(super) fn schema() -> Value {
             TENANTS: by_name(table(TENANTS)),
             PRIORITIES: by_name(table(PRIORITIES)),
             PARTITIONS: by_name(table(PARTITIONS)),
+            RULES: by_name(super::rules::schema()),
             LICENSES: by_name(json!({ "type": "integer", "minimum": 1 })),
             ROLES: by_name(role.clone()),
         },

@@ -6,6 +6,7 @@ mod policy;
 mod priorities;
 mod reservations;
 mod resource;
+mod rules;
 mod settings;
 mod tenants;
 
@@ -60,6 +61,8 @@ pub(super) fn operations() -> Vec<Operation> {
         Operation::new(Method::DELETE, "/v1/reservations/{name}", "deleteReservation", reservations::delete)
             .summary("Delete a reservation; its jobs keep running")
             .idempotent(),
+        Operation::new(Method::GET, "/v1/rules", "listRules", rules::list)
+            .summary("List the site's rules that bind the caller, with the usage of their caps"),
         Operation::new(Method::GET, "/v1/policy", "showPolicy", policy::show).summary("Get the scheduling policy"),
         Operation::new(Method::PUT, "/v1/policy", "setPolicy", policy::set)
             .summary("Update the given fields of the scheduling policy")

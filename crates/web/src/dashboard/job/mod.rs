@@ -364,6 +364,9 @@ fn described(job: &v1::Job) -> Markup {
         ("GPU hours", html! { @if let Some(hours) = gpu_hours { (format!("{hours:.1}")) } }),
         ("Time limit", html! { @if spec.limit_ms > 0 { (span(spec.limit_ms as i64)) } @else { "none" } }),
         ("Priority", html! { (spec.priority) @if !spec.priority_class.is_empty() { " (" (spec.priority_class) ")" } }),
+        ("Rules", html! { (job.rules.join(", ")) }),
+        ("Defaults", html! { (view::describe_defaults(job)) }),
+        ("Counts as", html! { (view::describe_charge(job)) }),
         (
             "Files",
             html! {

@@ -2,6 +2,7 @@
 
 mod attention;
 pub(super) mod my_jobs;
+mod my_rules;
 
 use maud::{Markup, PreEscaped, html};
 use proto::v1;

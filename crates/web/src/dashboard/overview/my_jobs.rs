@@ -40,7 +40,9 @@ pub(crate) async fn view(
     let errors = join_all(jobs.iter().map(|job| cache.errors.get(visit, job, now))).await;
     let rows: Vec<_> = jobs.iter().zip(errors).collect();
     let card = card(user, &rows, has_more, now, Clock::of_overview(overview));
-    Ok(View { unix_ms: now, ..overview::view(overview, card) })
+    let rules = super::my_rules::card(visit, user).await?;
+    let view = overview::view(overview, card);
+    Ok(View { unix_ms: now, main: html! { (view.main) (rules) }, ..view })
 }
 
 /// The user's jobs in these states, the newest first, with arrays in place of their tasks. Ended jobs need a start time.

@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, TENANTS};
+use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, RULES, TENANTS};
 
 use super::export;
 use crate::exit::{Failure, Outcome};
@@ -43,7 +43,7 @@ use nodes::Nodes;
 use priorities::{Classes, QosTable};
 use qos_limits::QosLimits;
 use record::{Kind, Record};
-use rules::{RULES, Rules};
+use rules::Rules;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

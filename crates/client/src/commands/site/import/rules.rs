@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use vocabulary::rules::MAX_RULES;
+use vocabulary::site::RULES;
 
 use super::limits::{Bound, Limit, Quantity};
 use super::record::Setting;
 use super::{names, nodes};
-
-pub(super) const RULES: &str = "rules";
-const MAX_RULES: usize = 256;
 
 pub(super) type Names<'a> = BTreeSet<&'a str>;
 
