@@ -176,8 +176,17 @@ impl World {
         let body = Body { argv: vec!["train".into()], ..Body::default() };
         let (tenant, queue, gpu_types, priority_class) =
             ("default".into(), "default".into(), Vec::new(), String::new());
-        let submit =
-            SubmitJob { tenant, queue, gpu_types, spec, body, hold: false, priority_class, request_digest: None };
+        let submit = SubmitJob {
+            tenant,
+            queue,
+            gpu_types,
+            spec,
+            body,
+            hold: false,
+            priority_class,
+            request_digest: None,
+            job_defaults: Vec::new(),
+        };
         self.commit(at, Command::SubmitJob(Box::new(submit)));
     }
 

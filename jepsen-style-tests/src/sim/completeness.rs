@@ -38,7 +38,6 @@ mod tests {
         ("Note Traced Txn RecordFencingFailure", "no job or node depends on them"),
         ("PinImage", "no job has an image, and no placement depends on its pin"),
         ("ControlJob", "it runs the code of Cancel, Hold and the like, and adds a note that no placement depends on"),
-        ("ApplySite", "it runs the code of SetTenant, SetPolicy and the like, in one step"),
     ];
 
     const EXEMPT_FIELDS: &[(&str, &str)] = &[
@@ -72,6 +71,7 @@ mod tests {
         ("SetTenant.forbids_pending SetTenant.forbids_pending_per_user", "the tenant would get no jobs"),
         ("SetPolicy.cpu_job_share_ppm", "its default binds in every run"),
         ("SubmitJob.request_digest", "the API sets it when it adds job defaults"),
+        ("JobOptions.wants_no_limit", "only admission reads it, and the stories of rules test that"),
         ("JobOptions.wait_for_nodes", "only the API reads it"),
         ("JobOptions.abroad", "the federation tier covers it"),
     ];

@@ -11,6 +11,7 @@ pub const WHOLE_NODE_GIVEN: &str = "a job took a whole node";
 pub const GPU_SHARED: &str = "two jobs ran on one GPU";
 pub const GRACE_CUT: &str = "a kill ended a grace period";
 pub const OWNED_NODE_USED: &str = "a job started in a partition that only its tenant may use";
+pub const RULE_CAP_REACHED: &str = "jobs reached the cap of a rule";
 pub const USER_LIMIT_REACHED: &str = "a user reached a limit per user";
 pub const PEER_LOST: &str = "a rank lost a peer to a fault";
 pub const RESUMED: &str = "an attempt resumed from a checkpoint";
@@ -71,6 +72,7 @@ pub const REQUIRED: &[&str] = &[
     LEVEL_RAISED,
     OWNED_NODE_USED,
     USER_LIMIT_REACHED,
+    RULE_CAP_REACHED,
     PEER_LOST,
     RESUMED,
     VERSION_RESTORED,

@@ -1,7 +1,7 @@
 //! Compares the accounts with the GPU time that was held (`accounts_exact`), and that time with the site's limits
 //! (`limits_hold`).
 
-use statemachine::record::{AttemptRow, Tenant};
+use statemachine::record::{AttemptRow, Part, Tenant};
 use statemachine::{JobId, State, TenantId};
 
 use super::attempts::OpenAttempt;
@@ -12,15 +12,37 @@ const FREE_GRACE_MS: u64 = 300_000;
 /// For a slow SIGKILL, clock drift and reports in flight.
 const SLACK_MS: u64 = 3_000;
 
+/// From level 7, a part counts as at least the whole GPUs whose share of the cores or memory it takes. One without GPUs
+/// does so only if it takes all cores, and a single core blocks nothing.
+pub(super) fn counted_milli(state: &State, part: &Part) -> u64 {
+    let held_milli = u64::from(part.gpu_milli());
+    let Some(node) = state.nodes.get(&part.node).map(|node| &node.value) else { return held_milli };
+    let sum = |by_numa: &[u16]| by_numa.iter().copied().map(u64::from).sum::<u64>();
+    let cores = sum(&part.cores_by_numa);
+    let all_cores = sum(&node.cores_by_numa);
+    if state.meta.level < 7 || held_milli == 0 && cores < all_cores {
+        return held_milli;
+    }
+    let gpus = node.gpus.len() as u64;
+    let by_cores = if cores > 1 { gpus * cores / all_cores } else { 0 };
+    held_milli.max(1_000 * by_cores.max(gpus * part.mem_mib / node.mem_mib))
+}
+
 impl World {
     /// Each part is charged from the grant to its release, or to the end of the attempt's last rank.
     pub(super) fn audit_charge(&mut self, state: &State, attempt: &OpenAttempt, row: &AttemptRow) {
-        let OpenAttempt { lease, released_ms, .. } = attempt;
-        let held = lease.parts.iter().zip(released_ms).map(|(part, released_ms)| {
+        let OpenAttempt { lease, released_ms, counted_milli, .. } = attempt;
+        let mut counted = 0;
+        let mut own = 0;
+        for ((part, milli), released_ms) in lease.parts.iter().zip(counted_milli).zip(released_ms) {
             let until_ms = released_ms.map_or(row.ended_ms, |ms| ms.min(row.ended_ms));
-            until_ms.saturating_sub(lease.taken_ms()) * u64::from(part.gpu_milli())
-        });
-        let (held_ms, token) = (held.sum::<u64>() / 1_000, row.token);
+            let span_ms = until_ms.saturating_sub(lease.taken_ms());
+            counted += span_ms * milli;
+            own += span_ms * u64::from(part.gpu_milli());
+        }
+        let held_ms = counted / 1_000;
+        let token = row.token;
+        self.audit.blocked_ms += held_ms - own / 1_000;
         let charged_ms = state.tasks.get(&lease.task).map_or(0, |task| task.value.held_gpu_ms) - attempt.charged_ms;
         // The auditor did not see the whole of an adopted attempt, and a wrong clock adds time that is refunded.
         if charged_ms != held_ms && !state.is_before_restore(token) && row.granted_ms == lease.taken_ms() {
@@ -80,8 +102,10 @@ impl World {
         let within = |top| self.charged_within(state, top);
         let usage: u64 = state.spent.iter().map(|(_, spent)| spent.held_ms).sum();
         let efficiency = state.gpu_time.iter().map(|(_, time)| time.busy_ms + time.idle_ms + time.lost_ms).sum();
-        let all = charged.values().sum();
-        let mut accounts = vec![("the usage report", usage, all), ("the efficiency report", efficiency, all)];
+        let all: u64 = charged.values().sum();
+        // Efficiency is about the GPUs that jobs had, without those that they blocked.
+        let had = u64::clamp(efficiency, all.saturating_sub(self.audit.blocked_ms), all);
+        let mut accounts = vec![("the usage report", usage, all), ("the efficiency report", efficiency, had)];
         accounts.extend(state.balances().iter().map(|(id, balance)| ("a budget", balance.used_ms, within(*id))));
         for (name, totals) in state.totals.iter() {
             let held_ms: u64 = totals.gpus.values().map(|time| time.held_ms).sum();

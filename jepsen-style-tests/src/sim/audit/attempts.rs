@@ -43,6 +43,8 @@ pub(super) struct OpenAttempt {
     pub limit_ms: u64,
     /// The cluster's real time at the release of each part.
     pub released_ms: Vec<Option<u64>>,
+    /// The thousandths of GPUs that each part counts as.
+    pub counted_milli: Vec<u64>,
 }
 
 impl World {
@@ -63,7 +65,7 @@ impl World {
             if !self.audit.log.open.contains_key(token) && !state.is_before_restore(*token) {
                 // A claim's cost was checked at the preemption.
                 let was_claimed = self.audit.log.claimants.contains(&state.body_id(lease.task.job));
-                self.audit_limits(state, lease.task.job, if was_claimed { 0 } else { lease.amounts.all_milli() });
+                self.audit_limits(state, lease.task.job, if was_claimed { 0 } else { lease.amounts.charged_milli() });
                 self.audit_access_rules(state, *token, lease);
             }
             let attempt = self.audit.log.open.entry(*token).or_insert_with(|| OpenAttempt {
@@ -73,6 +75,7 @@ impl World {
                 charged_ms: state.tasks.get(&lease.task).map_or(0, |task| task.value.held_gpu_ms),
                 limit_ms: u64::MAX,
                 released_ms: vec![None; lease.parts.len()],
+                counted_milli: lease.parts.iter().map(|part| super::accounts::counted_milli(state, part)).collect(),
             });
             if let Some(limit_ms @ 1..) = state.jobs.get(&lease.task.job).map(|job| job.value.spec.limit_ms) {
                 attempt.limit_ms = attempt.limit_ms.min(limit_ms);

@@ -35,7 +35,7 @@ impl World {
             self.violate("preemption_helps", format!("job {job} preempted its own server, token {token}"));
         }
         if let Some(claim) = state.claims.get(&preempt.task) {
-            self.audit_limits(state, job, claim.amounts.all_milli());
+            self.audit_limits(state, job, claim.amounts.charged_milli());
         }
         if self.is_calm_at(self.now) && state.claims.contains(&preempt.task) {
             self.audit.log.preemptors.insert(preempt.task, (self.now, state.meta.token));
@@ -152,5 +152,6 @@ pub(super) fn contestant(name: &str, node: &str) -> SubmitJob {
         hold: false,
         priority_class: String::new(),
         request_digest: None,
+        job_defaults: Vec::new(),
     }
 }

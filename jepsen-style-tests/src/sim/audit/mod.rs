@@ -111,6 +111,8 @@ pub struct Audit {
     /// Attempts that lost a rank to a node shutdown.
     pub gave_way: BTreeSet<u64>,
     pub truth: BTreeMap<u64, attempts::Truth>,
+    /// The GPU time that attempts have only blocked, with that of attempts that a restore has undone.
+    blocked_ms: u64,
     pub versions: versions::VersionLedger,
     pub files: files::FileLedger,
     services: services::ServiceLedger,

@@ -1,7 +1,8 @@
 //! The site's configuration for a seed's features, and what its operators change during a run.
 
 use statemachine::Command;
-use statemachine::command::{SetPolicy, SetPriority, SetTenant};
+use statemachine::command::{ApplySite, SetPolicy, SetPriority, SetTenant, Site};
+use statemachine::record::{Attribute, Bounds, Cap, Criterion, Quantity, Rule, Scope};
 use statemachine::record::{GpuSharing, IdleMode, IdlePolicy, IdlePolicyChange, Partition, UploadLimits};
 use statemachine::settings::{OrderBy, UNLIMITED_LEASE_TTL_MS};
 
@@ -16,6 +17,8 @@ pub const USERS: [&str; 4] = ["user", "ann", "bob", "eve"];
 pub const LICENSE: &str = "solver";
 pub const OWNED_PARTITION: &str = "owned";
 pub const OWNED_RACK: &str = "r0";
+pub const BATCH_RULE: &str = "batch";
+pub const GPU_RULE: &str = "gpus";
 
 /// Commands with their times in ms. Those at time 0 must be applied in order.
 pub fn commands(setup: &Setup) -> Vec<(u64, Command)> {
@@ -51,6 +54,9 @@ pub fn commands(setup: &Setup) -> Vec<(u64, Command)> {
             let command = if rng.chance(500) { user_rules(rng, team) } else { owned_partition(rng) };
             all.push((rng.range(1_500, setup.busy_ms), command));
         }
+        let rng = &mut Rng::new(setup.seed, 19);
+        all.push((1_400, site_rules(rng)));
+        all.push((rng.range(1_500, setup.busy_ms), site_rules(rng)));
     }
     all
 }
@@ -63,6 +69,26 @@ fn user_rules(rng: &mut Rng, name: &str) -> Command {
         limit_jobs_per_user: Some(rng.pick(&[None, None, Some(2), Some(4)])),
         ..SetTenant::default()
     }))
+}
+
+/// Caps the GPUs of each user's batch jobs, and the jobs of all users that have GPUs.
+fn site_rules(rng: &mut Rng) -> Command {
+    let per_user = Cap { gpus: Some(rng.pick(&[8, 16, 64])), ..Cap::default() };
+    let batch = Rule {
+        name: BATCH_RULE.to_owned(),
+        unless: vec![Criterion::OneOf(Attribute::Kind, vec!["service".to_owned()])],
+        caps: [(Scope::PerUser, per_user)].into(),
+        ..Rule::default()
+    };
+    let total = Cap { jobs: Some(rng.pick(&[4, 8, 64])), ..Cap::default() };
+    let with_gpus = Rule {
+        name: GPU_RULE.to_owned(),
+        when: vec![Criterion::Within(Quantity::Gpus, Bounds { least: 1, most: u64::MAX })],
+        caps: [(Scope::Total, total)].into(),
+        ..Rule::default()
+    };
+    let site = Site { rules: Some(vec![batch, with_gpus]), ..Site::default() };
+    Command::ApplySite(Box::new(ApplySite { site, ..ApplySite::default() }))
 }
 
 /// Gives the first rack to one tenant, or occasionally to all.

@@ -155,6 +155,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
         hold: false,
         priority_class,
         request_digest: None,
+        job_defaults: Vec::new(),
     };
     (command, endless)
 }
