@@ -253,7 +253,7 @@ pub struct Policy {
     /// How long a job's files and output stay after its end; absent while each agent has a retention of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_files_ms: Option<u64>,
-    /// The share of a GPU node's cores and memory for jobs without GPUs, in parts per million; absent below feature level 7.
+    /// The share of a GPU node's cores and memory for jobs without GPUs, in parts per million; absent until the feature level is raised.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_job_share_ppm: Option<u32>,
 }
