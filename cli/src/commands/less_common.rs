@@ -99,7 +99,7 @@ mod tests {
 
     use super::*;
 
-    const MAX_COMMANDS: usize = 58;
+    const MAX_COMMANDS: usize = 59;
     const MAX_SUBMIT_OPTIONS: usize = 60;
 
     fn spellings() -> Vec<(&'static str, &'static str)> {
@@ -142,6 +142,7 @@ mod tests {
             "--rank-variables" => "off",
             "--open-mode" => "append",
             "--signal-scope" => "all",
+            "--wait-for-nodes" => "",
             _ => "2",
         };
         let subject = match path {

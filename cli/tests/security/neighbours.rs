@@ -62,6 +62,7 @@ impl Site {
 
     /// Alice reserves all memory but this much.
     fn reserve_all_but(&self, mib: u64) -> String {
+        self.cluster.ares(&["policy", "set", "--cpu-job-share", "1"]).ok();
         self.start_job(ALICE, &["--mem", &format!("{}MiB", self.cluster.nodes()[0].mem_mib - mib)], "true")
     }
 

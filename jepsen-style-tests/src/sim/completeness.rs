@@ -10,7 +10,7 @@ pub const COVERED_COMMANDS: &str = "
     SetTenant RemoveTenant SetPriority RemovePriority SetPolicy SetLicense CreateReservation EndReservation SetPerson
     SetPartition OpenSession EndSession Acquire Unlock ReportCheckpoints ReconcileCheckpoints PlaceCopies
     DeployService RollbackService ScaleService RemoveService Member SetReservation HoldRestore ConfirmRestore
-    RemoveFiles CaptureFiles ReleaseCopies";
+    RemoveFiles CaptureFiles ReleaseCopies ApplySite";
 
 /// The name of its variant.
 pub fn condition_of(command: &Command) -> String {
@@ -71,7 +71,19 @@ mod tests {
         ("SetTenant.forbids_pending SetTenant.forbids_pending_per_user", "the tenant would get no jobs"),
         ("SetPolicy.cpu_job_share_ppm", "its default binds in every run"),
         ("SubmitJob.request_digest", "the API sets it when it adds job defaults"),
-        ("JobOptions.wants_no_limit", "only admission reads it, and the stories of rules test that"),
+        (
+            "JobOptions.wants_no_limit SubmitJob.job_defaults Rule.defaults Rule.require Rule.message Rule.is_derived",
+            "they act at admission, which no fault interrupts",
+        ),
+        (
+            "ApplySite.may_change_roles ApplySite.prune Site.job_defaults Site.licenses Site.partitions Site.policy
+             Site.priorities Site.roles Site.tenants",
+            "they run the code of the single commands",
+        ),
+        (
+            "Cap.cores Cap.mem_mib Cap.pending Cap.types Partition.owners SetPriority.across_tenants",
+            "the audit has no oracle for them; the planner's tests and the stories cover them",
+        ),
         ("JobOptions.wait_for_nodes", "only the API reads it"),
         ("JobOptions.abroad", "the federation tier covers it"),
     ];
