@@ -98,8 +98,8 @@ pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reas
     })
 }
 
-/// A warning for a job that blocks more GPUs than it requests, whichever nodes it gets. Whoever asks for whole nodes
-/// knows that.
+/// A warning for a job that is charged for more GPUs than it requests, on any node. An exclusive job gets none, since
+/// it asks for whole nodes.
 pub fn blocked_gpus_warning(state: &State, job: &Job) -> Option<String> {
     let shape = state.smallest_layout(&job.spec);
     if shape.host == HostResources::Whole {
