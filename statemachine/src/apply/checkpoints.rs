@@ -106,7 +106,8 @@ pub(super) fn inherit(state: &mut State, ctx: &mut Ctx<'_>, submitted: &Reply) {
     let heir = |index: u32| job.spec.array().map_or(Some(id), |array| Some(id.nth_task(array.nth_of(index)?)));
     let inherited = |old: &CheckpointSet| {
         let versions = old.saved().rev().chain(old.pending_exit()).cloned().collect();
-        let (user, task) = (old.user.clone(), (id, old.task.1));
+        let user = old.user.clone();
+        let task = (id, if job.spec.lone_task().is_some() { 0 } else { old.task.1 });
         let mut set = CheckpointSet { user, task, versions, watermark: old.watermark, ..Default::default() };
         if old.is_unsaved {
             set.is_unsaved = true;

@@ -305,6 +305,9 @@ pub const FIELDS: &[Field] = &[
     Field { number: 276, of: "SubmitJob", name: "job_defaults", level: 7 },
     Field { number: 277, of: "Amounts", name: "blocked_milli", level: 7 },
     Field { number: 278, of: "JobOptions", name: "wants_no_limit", level: 7 },
+    Field { number: 279, of: "JobOptions", name: "lone_task", level: 7 },
+    Field { number: 280, of: "Consumption", name: "parts", level: 7 },
+    Field { number: 281, of: "JobExtras", name: "partitions_in_use", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

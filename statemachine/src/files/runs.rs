@@ -33,8 +33,9 @@ impl State {
     pub(crate) fn check_run(&self, spec: &JobSpec, body: &Body) -> Result<(), Rejection> {
         let Some(first) = body.continued_run() else { return Ok(()) };
         let resubmissions = self.index.runs.range((first, JobId(0))..=(first, JobId(u64::MAX)));
+        let indexes = spec.task_indexes();
         for other in resubmissions.map(|(_, id)| *id).chain([first]) {
-            if let Some(unfinished) = self.unfinished_among(other, spec.array()) {
+            if let Some(unfinished) = self.unfinished_among(other, indexes.as_ref()) {
                 let original = spec.again_of();
                 let detail = format!(
                     "job {unfinished} has not ended, and continues the same run: cancel it, or branch off with \
@@ -51,7 +52,11 @@ impl State {
         if !self.may_still_run(id) {
             return None;
         }
-        let Some((own, wanted)) = self.jobs.get(&id)?.value.spec.array().zip(indexes) else { return Some(id) };
+        let spec = &self.jobs.get(&id)?.value.spec;
+        if let Some((lone, wanted)) = spec.lone_task().zip(indexes) {
+            return wanted.nth_of(lone.index).and(Some(id));
+        }
+        let Some((own, wanted)) = spec.array().zip(indexes) else { return Some(id) };
         let indexes = wanted.ranges.iter().flat_map(|(first, last)| *first..=*last);
         indexes.filter_map(|index| own.nth_of(index)).map(|nth| id.nth_task(nth)).find(|task| self.may_still_run(*task))
     }

@@ -159,10 +159,21 @@ impl State {
     }
 
     /// Adds the resource usage that an agent reports when it releases a part.
-    pub(crate) fn consume(&mut self, token: Token, consumed: Consumption) {
-        if consumed != Consumption::default() {
-            self.leases.update(&token, |lease| lease.value.consumed.add(consumed));
+    pub(crate) fn consume(&mut self, token: Token, node: NodeId, consumed: &Consumption) {
+        if *consumed == Consumption::default() {
+            return;
         }
+        self.leases.update(&token, |lease| {
+            let Lease { parts, consumed: sum, .. } = &mut lease.value;
+            let mut more = consumed.clone();
+            more.parts.truncate(1);
+            let part = (0..).zip(parts.iter()).find(|(_, part)| part.node == node);
+            match part.zip(more.parts.first_mut()) {
+                Some(((position, part), used)) if part.state != PartState::Released => used.add_grant(position, part),
+                _ => more.parts.clear(),
+            }
+            sum.add(more);
+        });
     }
 
     /// Frees a released part's resources. A node may run hundreds of CPU-only parts, so those are freed incrementally.
@@ -328,7 +339,7 @@ impl State {
             text: if is_loss_known { loss.append_to(&verdict.text, self.meta.level) } else { verdict.text.clone() },
             preemptor: verdict.preemptor.filter(|_| preempted),
             lost_gpu_ms: loss.gpu_ms,
-            consumed: Consumption { evidence, ..lease.consumed },
+            consumed: Consumption { evidence, ..lease.consumed.clone() },
             stay: None,
             gpu_milli: 0,
             cores_and_mem_mib: if is_exact { (0, 0) } else { (lease.amounts.cores, lease.amounts.mem_mib) },
@@ -364,6 +375,10 @@ impl State {
                 while task.avoid.len() > MAX_AVOIDED_NODES {
                     task.avoid.pop_front();
                 }
+            }
+            // For a large gang they would be most of its record.
+            if !row.consumed.parts.is_empty() {
+                task.attempts.iter_mut().for_each(|earlier| earlier.consumed.parts.clear());
             }
             task.attempts.push_back(row);
             while task.attempts.len() > max_rows {

@@ -48,6 +48,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         partitions,
         wait_for_nodes: _,
         wants_no_limit: _,
+        lone_task: _,
     } = terms.as_deref().unwrap_or(&no_terms);
     // Only an open shape can be doubled.
     let doublings = job.spec.doublings();

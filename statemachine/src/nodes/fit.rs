@@ -101,6 +101,13 @@ pub fn room_for(node: &Node, alloc: &Alloc, shape: &Shape) -> Result<u128, NoFit
     Err(NoFit::Shape(format!("needs {gpus} GPUs of one acceptable type, {most} are usable")))
 }
 
+/// Whether enough GPUs are usable, whatever else the node lacks.
+pub fn has_gpus_for(node: &Node, alloc: &Alloc, shape: &Shape) -> bool {
+    let gpus = shape.gpus_per_node();
+    gpus == 0
+        || acceptable_types(node, shape).into_iter().any(|it| gpus_for(node, alloc, shape, it).count_ones() >= gpus)
+}
+
 /// Checks the requirements other than GPUs: the node is in service and allowed, and has enough cores and memory.
 pub fn room_beside_gpus(node: &Node, alloc: &Alloc, shape: &Shape) -> Result<(), NoFit> {
     ready(node)?;

@@ -11,7 +11,7 @@ use super::selector::{Constraint, PartitionAccess};
 use crate::auth::rbac::abbreviate_names;
 use crate::command::{Code, Rejection};
 use crate::id::{JobId, TenantId};
-use crate::record::{Node, Partition};
+use crate::record::{Job, Node, Part, Partition};
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
 
@@ -185,6 +185,33 @@ impl State {
             }
         }
         access
+    }
+
+    /// Records where an attempt of a job with several partitions is placed, since a node may change its partitions later.
+    /// Must run inside `change_job`.
+    pub(crate) fn record_partitions_in_use(&mut self, id: JobId, parts: &[Part]) {
+        let Some(job) = self.jobs.get(&id) else { return };
+        let names = job.value.spec.partitions();
+        if names.len() < 2 {
+            return;
+        }
+        let nodes = || parts.iter().filter_map(|part| self.nodes.get(&part.node));
+        let has = |name: &String, node: &Node| {
+            self.has_partition(name) && self.meta.partitions.get(name).is_none_or(|it| it.constraint.holds(node))
+        };
+        let in_use = match names.iter().find(|name| nodes().all(|node| has(name, &node.value))) {
+            Some(name) => vec![name.clone()],
+            None => names.iter().filter(|name| nodes().any(|node| has(name, &node.value))).cloned().collect(),
+        };
+        self.jobs.update(&id, |job| job.value.rare.get_or_insert_default().partitions_in_use = in_use);
+    }
+
+    /// The partitions in which a job with several runs or has ended. Empty while it waits.
+    pub fn partitions_in_use<'a>(&self, id: JobId, job: &'a Job) -> &'a [String] {
+        match &job.rare {
+            Some(rare) if job.ended.is_some() || self.lease_of(id).is_some() => &rare.partitions_in_use,
+            _ => &[],
+        }
     }
 
     fn own_partitions(&self, spec: &JobSpec) -> BTreeMap<String, Constraint> {

@@ -55,7 +55,7 @@ pub use rule::*;
 use serde::{Deserialize, Serialize};
 pub use service::*;
 pub use session::*;
-pub use spec::{Body, JobSpec, Parent, Run, SpecChange};
+pub use spec::{Body, JobSpec, LoneTask, Parent, Run, SpecChange};
 pub use tenant::*;
 pub use upload::*;
 pub use wording::{ACCESS_REVOKED, RELEASED, REMOVED, renamed_reason};

@@ -76,6 +76,17 @@ pub struct JobOptions {
     /// Its user has asked for no time limit, so it gets only a maximum and no default.
     #[serde(with = "Extension::<278>")]
     pub wants_no_limit: bool,
+    #[serde(with = "Extension::<279>")]
+    pub lone_task: Option<LoneTask>,
+}
+
+/// Marks an ordinary job that began as the resubmission of one task of an array.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoneTask {
+    /// Its processes still find the task's index.
+    pub index: u32,
+    /// It stands for the task in its sweep: the task had no success, and the job does the same item.
+    pub is_rerun: bool,
 }
 
 /// When a silent attempt is ended. In a job, 0 stands for the site's default.
@@ -237,6 +248,16 @@ impl JobSpec {
     /// The job that this one reruns; 0 = none.
     pub fn again_of(&self) -> JobId {
         self.terms.as_ref().map_or(JobId(0), |terms| terms.again_of)
+    }
+
+    pub fn lone_task(&self) -> Option<LoneTask> {
+        self.terms.as_ref()?.lone_task
+    }
+
+    /// The indexes of an array's tasks, or the one of a lone task.
+    pub fn task_indexes(&self) -> Option<Array> {
+        let Some(LoneTask { index, .. }) = self.lone_task() else { return self.array().cloned() };
+        Some(Array { ranges: vec![(index, index)], throttle: 0 })
     }
 
     /// How often the GPUs of an open shape may be doubled.

@@ -40,10 +40,13 @@ pub enum ServicePhase {
     Updating,
     /// No instance is ready or on its way, and the newest generation failed before it was ready.
     Failed,
+    /// No instance is ready, and one that was now fails its probes.
+    Failing,
 }
 
 impl ServicePhase {
-    pub const ALL: [Self; 6] = [Self::Idle, Self::Pending, Self::Starting, Self::Ready, Self::Updating, Self::Failed];
+    pub const ALL: [Self; 7] =
+        [Self::Idle, Self::Pending, Self::Starting, Self::Ready, Self::Updating, Self::Failed, Self::Failing];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -53,6 +56,7 @@ impl ServicePhase {
             Self::Ready => "READY",
             Self::Updating => "UPDATING",
             Self::Failed => "FAILED",
+            Self::Failing => "FAILING",
         }
     }
 }
@@ -148,7 +152,7 @@ impl State {
             _ if self.endpoints(service).next().is_some() => {
                 (ServicePhase::Updating, format!("generation {earlier} serves instead"), None)
             }
-            _ if next.phase == ServicePhase::Starting || next.waiting.is_some() => {
+            _ if matches!(next.phase, ServicePhase::Starting | ServicePhase::Failing) || next.waiting.is_some() => {
                 (next.phase, next.reason, next.waiting)
             }
             Some(ServiceFailure { at_startup, message, .. }) => {
@@ -167,7 +171,10 @@ impl State {
         let phases = service.instances.iter().map(|(job, instance)| (self.instance_phase(*job, instance), *job));
         let silent = service.instances.iter().find(|(_, instance)| instance.drain == Some(DrainCause::Silent));
         match (phases.filter(|(phase, _)| *phase != InstancePhase::Ready).min(), service.backoff(), silent) {
-            (Some((InstancePhase::Unready | InstancePhase::Starting, job)), ..) => {
+            (Some((InstancePhase::Unready, job)), ..) => {
+                status(ServicePhase::Failing, format!("job {job} was ready, and is now {}", self.server_status(job)))
+            }
+            (Some((InstancePhase::Starting, job)), ..) => {
                 status(ServicePhase::Starting, format!("job {job} is {}", self.server_status(job)))
             }
             (Some((InstancePhase::Pending, job)), ..) => {

@@ -193,19 +193,20 @@ fn record_encodings_match_the_golden_file() {
     let timed = Lease { paused_ms: 300, told_start_ms: 70_000, ..lease(LeasePhase::Running) };
     golden.record("lease.timed", &versioned(timed));
     let consumed = Consumption { peak_mib: 4_096, cpu_ms: 70_000, starved: Some(3), ..Consumption::default() };
-    golden.record("lease.consumed", &versioned(Lease { consumed, ..lease(LeasePhase::Running) }));
+    golden.record("lease.consumed", &versioned(Lease { consumed: consumed.clone(), ..lease(LeasePhase::Running) }));
     let gpus = GpuUse { looks: 300, busy_sum: 70_000, peak_mib: 39_000 };
-    let busy = Lease { consumed: Consumption { gpus, ..consumed }, ..lease(LeasePhase::Running) };
+    let busy = Lease { consumed: Consumption { gpus, ..consumed.clone() }, ..lease(LeasePhase::Running) };
     golden.record("lease.gpu_use", &versioned(busy));
-    let killed = Lease { consumed: Consumption { oom_killed: Some(3), ..consumed }, ..lease(LeasePhase::Running) };
+    let killed =
+        Lease { consumed: Consumption { oom_killed: Some(3), ..consumed.clone() }, ..lease(LeasePhase::Running) };
     golden.record("lease.oom_killed", &versioned(killed));
-    let measured = Lease { consumed: Consumption { run_ms: 70_000, ..consumed }, ..lease(LeasePhase::Running) };
+    let measured = Lease { consumed: Consumption { run_ms: 70_000, ..consumed.clone() }, ..lease(LeasePhase::Running) };
     golden.record("lease.run_ms", &versioned(measured));
-    golden.record("consumption.system_cpu_ms", &Consumption { system_cpu_ms: 20_000, ..consumed });
+    golden.record("consumption.system_cpu_ms", &Consumption { system_cpu_ms: 20_000, ..consumed.clone() });
     let fetch = ImagePull { nodes: [NodeId(4), NodeId(300)].into(), over_ms: 70_000 };
     golden.record("lease.fetch", &versioned(Lease { fetch, ..lease(LeasePhase::Prepare) }));
     let mut starved = task(Phase::Ended { outcome: TaskOutcome::Failed });
-    starved.attempts = [AttemptRow { consumed, ..attempt(VerdictKind::Failed) }].into();
+    starved.attempts = [AttemptRow { consumed: consumed.clone(), ..attempt(VerdictKind::Failed) }].into();
     starved.result = Some(TaskResult { cause: Some(EndCause::OutOfMemory), ..result(TaskOutcome::Failed) });
     golden.record("task.out_of_memory", &versioned(starved));
     golden
@@ -523,16 +524,16 @@ fn log_entry_encodings_match_the_golden_file() {
     let exit = |rank, ended_ms| RankExit { rank, exit: EXIT, cause: ExitCause::Own, ended_ms };
     let what = PartReport::Exited { exits: vec![exit(0, 0), exit(1, 70_000)], released: true };
     let nothing = Consumption::default();
-    let some = Consumption { peak_mib: 4_096, cpu_ms: 70_000, starved: Some(3), ..nothing };
+    let some = Consumption { peak_mib: 4_096, cpu_ms: 70_000, starved: Some(3), ..nothing.clone() };
     let gpus = GpuUse { looks: 300, busy_sum: 70_000, peak_mib: 39_000 };
     for (sample, what, began_ms, consumed) in [
-        ("report.ended_ms", what, 0, nothing),
-        ("report.began_ms", PartReport::Started { port: 2 }, 70_000, nothing),
-        ("report.consumed", PartReport::Released, 0, some),
-        ("report.gpu_use", PartReport::Released, 0, Consumption { gpus, ..some }),
-        ("report.fetching", PartReport::Fetching, 0, nothing),
-        ("report.lacks", PartReport::Lacks { what: "program a".into(), why: "b".into() }, 0, nothing),
-        ("report.unreached", PartReport::Unreached { why: "a".into() }, 0, nothing),
+        ("report.ended_ms", what, 0, nothing.clone()),
+        ("report.began_ms", PartReport::Started { port: 2 }, 70_000, nothing.clone()),
+        ("report.consumed", PartReport::Released, 0, some.clone()),
+        ("report.gpu_use", PartReport::Released, 0, Consumption { gpus, ..some.clone() }),
+        ("report.fetching", PartReport::Fetching, 0, nothing.clone()),
+        ("report.lacks", PartReport::Lacks { what: "program a".into(), why: "b".into() }, 0, nothing.clone()),
+        ("report.unreached", PartReport::Unreached { why: "a".into() }, 0, nothing.clone()),
     ] {
         let items = vec![ReportItem { token: Token(5), what, began_ms, consumed }];
         let report = Command::Report(Report { node: NodeId(1), epoch: 2, items });
@@ -565,7 +566,7 @@ fn log_entry_encodings_match_the_golden_file() {
     let limited = commands().into_iter().filter_map(|mut body| {
         let Command::RegisterNode(register) = &mut body else { return None };
         register.enforced = [("memory".into(), "cgroup2".into())].into();
-        register.finished.iter_mut().for_each(|part| part.consumed = some);
+        register.finished.iter_mut().for_each(|part| part.consumed = some.clone());
         Some(Cmd { request: None, actor: "agent n".into(), body })
     });
     let dated = commands().into_iter().filter_map(|mut body| {

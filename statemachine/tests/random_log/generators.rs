@@ -133,6 +133,7 @@ pub fn some_consumption(fate: u8) -> Consumption {
         _ => {
             let gpus = GpuUse { looks: fate.into(), busy_sum: u64::from(fate) * 50, peak_mib: 9 };
             Consumption {
+                parts: vec![PartUse { cpu_ms: fate.into(), ..PartUse::default() }; usize::from(fate % 3)],
                 peak_mib: fate.into(),
                 cpu_ms: u64::MAX / 2,
                 stalled: false,

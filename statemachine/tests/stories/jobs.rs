@@ -159,6 +159,7 @@ fn an_oom_killed_job_is_retried_only_after_a_checkpoint_or_on_request() {
             let starved = (rank == 1).then_some(rank);
             let gpus = GpuUse { looks: 2, busy_sum: 100 * u64::from(rank), peak_mib: 900 };
             let consumed = Consumption {
+                parts: Vec::new(),
                 peak_mib: 4_096 * u64::from(rank),
                 cpu_ms: 5_000,
                 stalled: false,

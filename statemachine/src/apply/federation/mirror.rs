@@ -119,7 +119,7 @@ pub(super) fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &R
         lost_gpu_ms: 0,
         gpu_milli,
         cores_and_mem_mib: (0, 0),
-        consumed: tried.consumed,
+        consumed: tried.consumed.clone(),
         recorded_cause: tried.recorded_cause,
         stay: Some(Box::new(GuestLocation {
             cluster: loan.cluster.clone(),

@@ -88,6 +88,9 @@ fn grant(
             task.value.raise_fence(token, ctx.rev);
         });
         take_parts(state, token, tenant, &lease);
+        if state.is_at_latest_level() {
+            state.record_partitions_in_use(task.job, &lease.parts);
+        }
         if let Some(job) = state.jobs.get(&task.job) {
             state.index.count_lease(token, &lease, &job.value, true);
         }

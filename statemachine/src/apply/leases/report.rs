@@ -76,7 +76,7 @@ fn apply_item(
             }
             PartReport::Exited { exits, released } => {
                 let new_exits = exited(state, ctx, token, node, exits);
-                state.consume(token, item.consumed);
+                state.consume(token, node, &item.consumed);
                 state.redate_crashes(token, node, item.consumed.run_ms);
                 if *released || planted(Bug::FreedOnFirstExit) {
                     state.release_reported(ctx, token, node);
@@ -84,7 +84,7 @@ fn apply_item(
                 late(before.filter(|_| new_exits.iter().any(|exit| exit.cause != ExitCause::Stopped)))
             }
             PartReport::Released => {
-                state.consume(token, item.consumed);
+                state.consume(token, node, &item.consumed);
                 state.redate_crashes(token, node, item.consumed.run_ms);
                 state.release_reported(ctx, token, node);
                 Ok(())

@@ -42,7 +42,8 @@ pub(crate) fn apply(
                 state.leases.update(&token, |lease| lease.value.consumed.stalled = true);
                 if matches!(change, StallChange::EndInOutage { .. }) {
                     let evidence = Some(Evidence { finding: Finding::SharedStall, rank: 0 });
-                    state.consume(token, Consumption { evidence, ..Consumption::default() });
+                    let more = Consumption { evidence, ..Consumption::default() };
+                    state.leases.update(&token, |lease| lease.value.consumed.add(more));
                 }
                 state.decide(ctx, token, Ruling::new(VerdictKind::Failed, text))
             })?;

@@ -539,7 +539,7 @@ fn reconcile(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNode, id: 
                 }
             } else if let Some(part) = finished.get(&token) {
                 report::exited(state, ctx, token, id, &part.exits);
-                state.consume(token, part.consumed);
+                state.consume(token, id, &part.consumed);
                 state.redate_crashes(token, id, part.consumed.run_ms);
                 state.release_part(ctx, token, id);
             } else if booted && state.meta.level >= 2 {

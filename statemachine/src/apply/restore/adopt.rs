@@ -36,7 +36,7 @@ pub(super) fn if_complete(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, token
             report::exited(state, ctx, token, *node, &part.exits);
         }
         for (node, part) in gang.iter().filter(|(node, _)| running.iter().all(|part| part.node != *node)) {
-            state.consume(token, part.consumed);
+            state.consume(token, *node, &part.consumed);
             state.release_part(ctx, token, *node);
         }
     });

@@ -91,7 +91,7 @@ impl State {
             job: id,
             loan: loan.id,
             attempts_before: loan.attempts_before,
-            task: job.element().map(|element| (element.array, element.index, item(element.index))),
+            task: job.position_seen(id).map(|element| (element.array, element.index, item(element.index))),
             return_after_ms: job.spec.federation_policy().map_or(0, |policy| policy.return_after_ms),
             ..Origin::default()
         };

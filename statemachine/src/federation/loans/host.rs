@@ -178,7 +178,7 @@ impl State {
                 verdict: Some(row.verdict),
                 exit: row.exit,
                 text: row.text.clone(),
-                consumed: row.consumed,
+                consumed: Consumption { parts: Vec::new(), ..row.consumed },
                 gpu_milli: row.gpu_milli,
                 recorded_cause: row.recorded_cause,
             }

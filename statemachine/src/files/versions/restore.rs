@@ -2,7 +2,7 @@
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, TaskKey, Token};
-use crate::record::{CheckpointSet, CheckpointVersion, Job, TaskOutcome, VerdictCause, VersionRestore};
+use crate::record::{CheckpointSet, CheckpointVersion, TaskOutcome, VerdictCause, VersionRestore};
 use crate::state::State;
 
 /// After this many failed restores in a row, a job falls back to its durable version.
@@ -104,15 +104,13 @@ impl State {
         original: JobId,
         skips_successes: bool,
     ) -> impl Iterator<Item = &CheckpointSet> {
-        let outcome = |id: JobId| {
-            let in_memory = self.jobs.get(&id).map(|job| &job.value).and_then(|job: &Job| job.ended.as_ref());
-            in_memory.map(|end| end.outcome).or_else(|| Some(self.ended_job(id)?.0))
-        };
-        // The IDs of an array's tasks follow its own.
-        let sets = self.checkpoints.range(original..).take_while(move |(_, set)| set.task.0 == original);
+        // The IDs of an array's tasks follow its own. The original may also be one task.
+        let sets = self.checkpoints.range(original..);
+        let sets = sets.take_while(move |(id, set)| set.task.0 == original || **id == original);
         let is_resumable = move |id: JobId, set: &CheckpointSet| {
             let has_version = set.saved().next().or(set.pending_exit()).is_some();
-            has_version && (!set.persist.is_empty() && !skips_successes || outcome(id) != Some(TaskOutcome::Succeeded))
+            let has_succeeded = self.outcome_of_job(id) == Some(TaskOutcome::Succeeded);
+            has_version && (!set.persist.is_empty() && !skips_successes || !has_succeeded)
         };
         sets.filter(move |(id, set)| is_resumable(**id, set)).map(|(_, set)| set)
     }

@@ -73,6 +73,12 @@ impl Job {
     pub(crate) fn ids_of_tasks(&self) -> u64 {
         self.array().map_or(0, |(array, _)| u64::from(array.tasks()))
     }
+
+    /// The array and index that the processes of job `id` see. A lone task counts as its own array, so that its output
+    /// files do not replace the old task's.
+    pub fn position_seen(&self, id: JobId) -> Option<Element> {
+        self.element().or_else(|| Some(Element { array: id, index: self.spec.lone_task()?.index }))
+    }
 }
 
 impl JobId {
@@ -164,18 +170,9 @@ impl State {
     /// The indexes of an array's tasks that ended in one of these ways. `job`: its record, which may have left memory.
     pub fn tasks_that_ended(&self, id: JobId, job: &Job, wanted: &[TaskOutcome]) -> Vec<(u32, u32)> {
         let Some((array, progress)) = job.array() else { return Vec::new() };
-        let outcome_of = |task: JobId| match self.jobs.get(&task) {
-            Some(task) => task.value.ended.as_ref().map(|end| end.outcome),
-            None => self.ended_job(task).map(|(outcome, _)| outcome),
-        };
         let mut found: Vec<(u32, u32)> = Vec::new();
         for (number, index) in (0..).zip(array.ranges.iter().flat_map(|(first, last)| *first..=*last)) {
-            let outcome = match progress.end_of(number) {
-                Some((outcome, _)) => Some(outcome),
-                None if progress.is_unstarted(number) => None,
-                None => outcome_of(id.nth_task(number)),
-            };
-            if outcome.is_none_or(|outcome| !wanted.contains(&outcome)) {
+            if self.known_task_outcome(id, progress, number).is_none_or(|outcome| !wanted.contains(&outcome)) {
                 continue;
             }
             match found.last_mut() {
@@ -184,6 +181,23 @@ impl State {
             }
         }
         found
+    }
+
+    /// How the task with this number among those of array `id` has ended; `None` if it has not, or has left history.
+    pub fn known_task_outcome(&self, id: JobId, progress: &Progress, number: u32) -> Option<TaskOutcome> {
+        match progress.end_of(number) {
+            Some((outcome, _)) => Some(outcome),
+            None if progress.is_unstarted(number) => None,
+            None => self.outcome_of_job(id.nth_task(number)),
+        }
+    }
+
+    /// How a job in memory or history has ended.
+    pub fn outcome_of_job(&self, id: JobId) -> Option<TaskOutcome> {
+        match self.jobs.get(&id) {
+            Some(job) => job.value.ended.as_ref().map(|end| end.outcome),
+            None => self.ended_job(id).map(|(outcome, _)| outcome),
+        }
     }
 
     /// The job that the next task of an array becomes; `None` for the task of a plain job.

@@ -71,6 +71,9 @@ pub struct JobExtras {
     pub push: Option<Box<Push>>,
     #[serde(with = "Extension::<273>")]
     pub rules: Option<Box<crate::record::AppliedRules>>,
+    /// For a job with several partitions: where its newest attempt was placed.
+    #[serde(with = "Extension::<281>")]
+    pub partitions_in_use: Vec<String>,
 }
 
 /// A node that failed by itself while it ran a job.

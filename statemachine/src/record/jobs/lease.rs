@@ -84,7 +84,7 @@ pub struct ImagePull {
 }
 
 /// What the processes of an attempt used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consumption {
     /// Peak memory of any one rank; 0 = not reported.
     pub peak_mib: u64,
@@ -115,6 +115,33 @@ pub struct Consumption {
     /// The part of `cpu_ms` that was spent in the kernel.
     #[serde(with = "Extension::<213>")]
     pub system_cpu_ms: u64,
+    /// For each part that has reported. A job keeps these only for its newest attempt that has any.
+    #[serde(with = "Extension::<280>")]
+    pub parts: Vec<PartUse>,
+}
+
+/// What an attempt was granted on one node, and what it used there. `apply` fills in the grant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartUse {
+    /// Among the attempt's nodes.
+    pub position: u32,
+    pub cores: u32,
+    pub mem_mib: u64,
+    pub cpu_ms: u64,
+    /// The sum of its ranks' peaks.
+    pub peak_mib: u64,
+    /// In the order of [`Part::gpu_order`].
+    pub gpus: Vec<GpuLoad>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuLoad {
+    pub slot: u8,
+    /// The number of samples of its load; 0 = the next two are not known.
+    pub samples: u32,
+    pub mean_pct: u8,
+    pub peak_pct: u8,
+    pub peak_mib: u32,
 }
 
 /// An infrastructure fault that coincided with an attempt's failure.
@@ -166,6 +193,16 @@ impl GpuUse {
     }
 }
 
+impl PartUse {
+    pub(crate) fn add_grant(&mut self, position: u32, part: &Part) {
+        self.position = position;
+        self.cores = part.cores_by_numa.iter().map(|cores| u32::from(*cores)).sum();
+        self.mem_mib = part.mem_mib;
+        self.gpus.resize(part.gpu_order.len(), GpuLoad::default());
+        self.gpus.iter_mut().zip(&part.gpu_order).for_each(|(gpu, slot)| gpu.slot = *slot);
+    }
+}
+
 impl Consumption {
     /// Merges in the usage of other ranks.
     pub(crate) fn add(&mut self, more: Self) {
@@ -179,6 +216,7 @@ impl Consumption {
         self.left_files |= more.left_files;
         self.gpu_overrun_mib = self.gpu_overrun_mib.max(more.gpu_overrun_mib);
         self.evidence = self.evidence.into_iter().chain(more.evidence).min();
+        self.parts.extend(more.parts);
     }
 }
 

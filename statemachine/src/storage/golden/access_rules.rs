@@ -40,6 +40,14 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("selector.own_partitions", &Selector { partitions, ..Selector::default() });
     golden.record("options.partitions", &JobOptions { partitions: vec!["short".into()], ..JobOptions::default() });
     golden.record("options.wants_no_limit", &JobOptions { wants_no_limit: true, ..JobOptions::default() });
+    let gpus = vec![crate::record::GpuLoad { slot: 2, samples: 30, mean_pct: 45, peak_pct: 90, peak_mib: 2_048 }];
+    let parts =
+        vec![crate::record::PartUse { position: 1, cores: 8, mem_mib: 4_096, cpu_ms: 900, peak_mib: 512, gpus }];
+    golden.record("consumption.parts", &crate::record::Consumption { parts, ..Default::default() });
+    let partitions_in_use = vec!["short".to_owned()];
+    golden.record("extras.partitions_in_use", &crate::record::JobExtras { partitions_in_use, ..Default::default() });
+    let lone_task = Some(crate::record::LoneTask { index: 3, is_rerun: true });
+    golden.record("options.lone_task", &JobOptions { lone_task, ..JobOptions::default() });
     golden.record("options.wait_for_nodes", &JobOptions { wait_for_nodes: true, ..JobOptions::default() });
     golden.record("new_option.level_7", &[NewOption::Partitions(vec!["short".into()]), NewOption::WaitForNodes(true)]);
     golden.record("user_key.owner", &UserKey { owner: Some("ann".into()), ..super::samples::user_key() });

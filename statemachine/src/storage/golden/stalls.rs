@@ -11,7 +11,10 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("selector.activity_reports", &Selector { activity_reports: true, ..Selector::default() });
     golden.record("selector.stated_progress", &Selector { stated_progress: true, ..Selector::default() });
     let consumed = Consumption { stalled: true, ..Consumption::default() };
-    golden.record("lease.stalled", &Lease { stalled_since_wall_ms: 300, consumed, ..lease(LeasePhase::Running) });
+    golden.record(
+        "lease.stalled",
+        &Lease { stalled_since_wall_ms: 300, consumed: consumed.clone(), ..lease(LeasePhase::Running) },
+    );
     golden.record("cause.stalled", &EndCause::Stalled);
     golden.record("stall.flags", &vec![StallChange::Flag { silent_ms: 300 }, StallChange::Clear]);
     golden.record("stall.in_outage", &StallChange::EndInOutage { silent_ms: 300 });
