@@ -26,8 +26,8 @@ const MUCH: &str = "import time; much = b'x' * 200_000_000; time.sleep(60)";
 /// What the ranks of an attempt used, once it is over.
 pub async fn consumed(leader: &Leader, token: u64) -> Consumption {
     let of_end = |what: &What| match what {
-        What::Exited(exited) if exited.released => exited.consumed,
-        What::Released(released) => released.consumed,
+        What::Exited(exited) if exited.released => exited.consumed.clone(),
+        What::Released(released) => released.consumed.clone(),
         _ => None,
     };
     leader.until("what it used", |state| reports_for(state, token).find_map(of_end)).await

@@ -19,7 +19,8 @@ impl Finished {
     }
 
     pub fn to_proto(&self, token: u64, now: u64) -> v1::FinishedPart {
-        let (exits, consumed) = (self.exits.clone(), Some(self.consumed));
+        let exits = self.exits.clone();
+        let consumed = Some(self.consumed.clone());
         let mut part = v1::FinishedPart { token, exits, consumed, started_ago_ms: self.started_ago_ms };
         age_finished(&mut part, now.saturating_sub(self.at));
         part

@@ -236,7 +236,7 @@ impl Core {
 
     /// Records a GPU load sample for the attempts on that GPU.
     pub fn record_load(&mut self, gpu: &str, load: Load) {
-        self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.record_load(load));
+        self.parts.values_mut().for_each(|part| part.record_load(gpu, load));
     }
 
     /// The attempts whose processes run, with their GPUs and, for a share, its own GPU memory.

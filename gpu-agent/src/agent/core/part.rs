@@ -178,16 +178,9 @@ pub struct Part {
     is_task: bool,
     /// When the last rank started, in ms of CLOCK_BOOTTIME; 0 = not yet, or not known.
     started_at: u64,
-    on_gpus: GpuUsage,
+    /// How the part has used each of its GPUs since this agent started.
+    on_gpus: Vec<v1::GpuConsumption>,
     acked: Acknowledged,
-}
-
-/// How the part has used its GPUs since this agent started.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct GpuUsage {
-    looks: u64,
-    busy_sum: u64,
-    peak_mib: u64,
 }
 
 impl Part {
@@ -219,7 +212,7 @@ impl Part {
             fetches: false,
             is_task: lease.array_job_id != 0,
             started_at: 0,
-            on_gpus: GpuUsage::default(),
+            on_gpus: vec![v1::GpuConsumption::default(); lease.gpu_uuids.len()],
             acked: Acknowledged::default(),
         }
     }
@@ -375,16 +368,18 @@ impl Part {
     }
 
     /// Records a load sample of one of its GPUs, if the part is running.
-    pub fn record_load(&mut self, load: Load) {
+    pub fn record_load(&mut self, gpu: &str, load: Load) {
         if !self.is_alive() || !self.has_started() {
             return;
         }
+        let Some((_, used)) = self.gpus.iter().zip(&mut self.on_gpus).find(|(own, _)| *own == gpu) else { return };
         if let Some(busy_pct) = load.busy_pct {
-            self.on_gpus.looks += 1;
-            self.on_gpus.busy_sum += u64::from(busy_pct);
+            used.looks += 1;
+            used.busy_sum += u64::from(busy_pct);
+            used.peak_busy_pct = used.peak_busy_pct.max(busy_pct);
         }
         if self.share.is_none() {
-            self.on_gpus.peak_mib = self.on_gpus.peak_mib.max(load.used_mib);
+            used.peak_mem_mib = used.peak_mem_mib.max(load.used_mib);
         }
     }
 
@@ -392,7 +387,7 @@ impl Part {
     /// keeps its grace period.
     pub fn record_gpu_memory(&mut self, used_mib: u64) -> bool {
         self.share_used_mib = used_mib;
-        self.on_gpus.peak_mib = self.on_gpus.peak_mib.max(used_mib);
+        self.on_gpus.iter_mut().for_each(|gpu| gpu.peak_mem_mib = gpu.peak_mem_mib.max(used_mib));
         let is_over = self.share.is_some_and(|share| (1..used_mib).contains(&share.limit_mib));
         let must_kill = is_over && self.is_alive() && self.has_started() && !self.stopping;
         if must_kill {
@@ -409,11 +404,11 @@ impl Part {
 
     /// The total resource usage of the ranks that have exited.
     pub fn consumed(&self) -> v1::Consumption {
-        let GpuUsage { looks, busy_sum, peak_mib } = self.on_gpus;
         let mut sum = v1::Consumption {
-            gpu_looks: looks,
-            gpu_busy_sum: busy_sum,
-            peak_gpu_mem_mib: peak_mib,
+            gpu_looks: self.on_gpus.iter().map(|gpu| gpu.looks).sum(),
+            gpu_busy_sum: self.on_gpus.iter().map(|gpu| gpu.busy_sum).sum(),
+            peak_gpu_mem_mib: self.on_gpus.iter().map(|gpu| gpu.peak_mem_mib).max().unwrap_or(0),
+            gpus: self.on_gpus.clone(),
             gpu_overrun_mib: if self.was_killed_for_overrun() { self.overrun_mib } else { 0 },
             ..Default::default()
         };
@@ -423,6 +418,7 @@ impl Part {
         for (rank, state) in (self.first_rank..).zip(&self.ranks) {
             let RankState::Ended(Outcome::Exited { used, .. }) = state else { continue };
             sum.peak_mem_mib = sum.peak_mem_mib.max(used.peak_mib);
+            sum.total_peak_mem_mib = sum.total_peak_mem_mib.saturating_add(used.peak_mib);
             sum.cpu_ms = sum.cpu_ms.saturating_add(used.cpu_ms);
             sum.system_cpu_ms = sum.system_cpu_ms.saturating_add(used.system_cpu_ms);
             sum.run_ms = sum.run_ms.max(used.run_ms);
@@ -582,7 +578,7 @@ mod tests {
         let last = ReportKind::Exited { ranks: vec![0], released: true };
         assert_eq!(part.due(), vec![last.clone()]);
         let Some(v1::report_item::What::Exited(report)) = part.item(9, &last, 9_070).what else { panic!("an exit") };
-        let consumed = v1::Consumption { peak_mem_mib: 100, cpu_ms: 60, ..Default::default() };
+        let consumed = v1::Consumption { peak_mem_mib: 100, total_peak_mem_mib: 200, cpu_ms: 60, ..Default::default() };
         assert_eq!(report.consumed, Some(consumed), "of both ranks");
         part.ranks[1] = exited(9);
         assert_eq!(part.consumed().starved_rank, Some(5));
@@ -595,8 +591,9 @@ mod tests {
 
     #[test]
     fn gpu_load_is_recorded_only_while_the_part_runs() {
-        let mut part = part(1);
-        let see = |part: &mut Part, busy_pct, used_mib| part.record_load(Load { busy_pct, used_mib });
+        let lease = v1::DesiredLease { ranks: 1, gpu_uuids: vec!["gpu".into(), "idle".into()], ..Default::default() };
+        let mut part = Part::new(&lease, RankState::Launching);
+        let see = |part: &mut Part, busy_pct, used_mib| part.record_load("gpu", Load { busy_pct, used_mib });
         see(&mut part, Some(100), 70_000);
         part.ranks[0] = RankState::Started;
         see(&mut part, Some(80), 900);
@@ -606,6 +603,7 @@ mod tests {
         see(&mut part, Some(0), 70_000);
         let used = part.consumed();
         assert_eq!((used.gpu_looks, used.gpu_busy_sum, used.peak_gpu_mem_mib), (2, 100, 1_000));
+        assert_eq!(used.gpus.iter().map(|gpu| gpu.busy_sum).collect::<Vec<_>>(), [100, 0]);
     }
 
     #[test]
@@ -670,10 +668,15 @@ mod tests {
     #[test]
     fn exceeding_a_gpu_shares_memory_fails_the_job_unless_it_exits_first() {
         for (cause, signal, overrun_mib) in [(Cause::Stopped, 9, 101), (Cause::Own, 0, 0)] {
-            let lease =
-                v1::DesiredLease { ranks: 1, gpu_share_milli: 250, gpu_mem_limit_mib: 100, ..Default::default() };
+            let lease = v1::DesiredLease {
+                ranks: 1,
+                gpu_uuids: vec!["gpu".into()],
+                gpu_share_milli: 250,
+                gpu_mem_limit_mib: 100,
+                ..Default::default()
+            };
             let mut part = Part::new(&lease, RankState::Started);
-            part.record_load(Load { busy_pct: Some(50), used_mib: 400 });
+            part.record_load("gpu", Load { busy_pct: Some(50), used_mib: 400 });
             assert_eq!([100, 101, 101].map(|mib| part.record_gpu_memory(mib)), [false, true, false]);
             let exit = Exit { code: 0, signal: 0 };
             part.ranks[0] = RankState::Ended(Outcome::Exited { exit, cause, at: 1, used: Default::default() });

@@ -1,4 +1,4 @@
-//! Load and memory over time for each GPU of an attempt, stored with its output.
+//! Load and memory over time for each GPU of an attempt and for its processes, stored with its output.
 //!
 //! A series always covers the whole attempt. When it is full, adjacent points are merged and the interval doubles.
 
@@ -34,8 +34,9 @@ pub struct GpuRecorder {
 struct Sample {
     token: u64,
     boot_ms: u64,
-    /// Position among the attempt's GPUs on this node, which are in rank order.
-    index: usize,
+    /// Position among the attempt's GPUs on this node, which are in rank order. `None` for its processes, whose load is 100
+    /// for each core.
+    index: Option<usize>,
     slot: u32,
     total_mib: u32,
     load: Load,
@@ -49,6 +50,8 @@ pub(super) struct History {
     interval_ms: u64,
     /// By [`Sample::index`].
     gpus: BTreeMap<usize, Series>,
+    #[serde(default)]
+    host: Series,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -64,7 +67,7 @@ struct Point(u64, u64, Option<u64>);
 
 impl Point {
     fn new(load: Load) -> Self {
-        Self(load.busy_pct.unwrap_or(0).min(100).into(), load.busy_pct.is_some().into(), Some(load.used_mib))
+        Self(load.busy_pct.unwrap_or(0).into(), load.busy_pct.is_some().into(), Some(load.used_mib))
     }
 
     fn merge(self, other: &Self) -> Self {
@@ -83,12 +86,12 @@ impl History {
         self.interval_ms = self.interval_ms.max(POLL_INTERVAL.as_millis() as u64);
         while elapsed_ms / self.interval_ms >= MAX_POINTS {
             self.interval_ms *= 2;
-            for Series { points, .. } in self.gpus.values_mut() {
+            for Series { points, .. } in self.gpus.values_mut().chain([&mut self.host]) {
                 *points = points.chunks(2).map(|pair| pair.iter().fold(Point::default(), Point::merge)).collect();
             }
         }
         let at = (elapsed_ms / self.interval_ms) as usize;
-        let series = self.gpus.entry(sample.index).or_default();
+        let series = sample.index.map_or(&mut self.host, |index| self.gpus.entry(index).or_default());
         (series.slot, series.total_mib) = (sample.slot, sample.total_mib);
         // Polls are slightly more than an interval apart, so a single skipped point is not a gap.
         if at == series.points.len() + 1 {
@@ -115,11 +118,18 @@ impl GpuRecorder {
         for (token, held, share_mib) in running {
             let reported = loads.iter().filter(|(_, load)| *load != Load::default());
             buffer.extend(reported.filter_map(|(uuid, load)| {
-                let index = held.iter().position(|held| held == uuid)?;
+                let index = Some(held.iter().position(|held| held == uuid)?);
                 let (slot, gpu) = (0..).zip(gpus).find(|(_, gpu)| gpu.uuid == *uuid)?;
                 Some(Sample { token, boot_ms, index, slot, total_mib: gpu.mem_mib, load: load.of_share(share_mib) })
             }));
         }
+        buffer.truncate(MAX_BUFFERED_SAMPLES);
+    }
+
+    /// Buffers the load and memory of an attempt's processes.
+    pub fn record_host(&self, token: u64, load: Load) {
+        let mut buffer = lock(&self.buffer);
+        buffer.push(Sample { token, boot_ms: boot_ms(), index: None, slot: 0, total_mib: 0, load });
         buffer.truncate(MAX_BUFFERED_SAMPLES);
     }
 
@@ -163,7 +173,8 @@ impl GpuRecorder {
             total_mib: series.total_mib,
             points: series.points.into_iter().map(Point::to_proto).collect(),
         });
-        Ok(v1::GpuHistory { interval_ms: history.interval_ms, gpus: gpus.collect() })
+        let host = history.host.points.into_iter().map(Point::to_proto).collect();
+        Ok(v1::GpuHistory { interval_ms: history.interval_ms, gpus: gpus.collect(), host })
     }
 }
 
@@ -183,7 +194,7 @@ mod tests {
         for poll in (0..8_640).filter(|poll| !(3_200..3_264).contains(poll)) {
             let load = Load { busy_pct: Some(poll % 2 * 100), used_mib: if poll == 33 { 80_000 } else { 40_000 } };
             let boot_ms = 777 + u64::from(poll) * 10_000;
-            history.add(&Sample { token: 1, boot_ms, index: 0, slot: 0, total_mib: 81_920, load });
+            history.add(&Sample { token: 1, boot_ms, index: Some(0), slot: 0, total_mib: 81_920, load });
         }
         let point = |mib| v1::GpuPoint { busy_pct: Some(50), mem_mib: Some(mib) };
         let mut expected = vec![point(40_000); 270];

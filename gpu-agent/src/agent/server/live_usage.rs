@@ -43,6 +43,8 @@ struct Ranks {
     each: BTreeMap<u32, MeasuredRank>,
     /// Until then callers get these figures.
     good_until: Option<Instant>,
+    /// The time of the last periodic sample, and the CPU time of all ranks by then.
+    plotted: Option<(Instant, u64)>,
 }
 
 impl UsageMeter {
@@ -102,8 +104,20 @@ impl UsageMeter {
         }
         let processes = ProcessTable::now();
         for token in tokens {
-            self.look(token, &processes, lock(&self.ranks).entry(token).or_default());
+            let mut all = lock(&self.ranks);
+            let known = all.entry(token).or_default();
+            self.look(token, &processes, known);
+            self.plot(token, known);
         }
+    }
+
+    /// Adds the load since the last call to the attempt's history.
+    fn plot(&self, token: u64, known: &mut Ranks) {
+        let cpu_ms: u64 = known.each.values().map(|rank| rank.cpu_ms).sum();
+        let Some((before, cpu_ms_before)) = known.plotted.replace((Instant::now(), cpu_ms)) else { return };
+        let busy_pct = u128::from(cpu_ms.saturating_sub(cpu_ms_before)) * 100 / before.elapsed().as_millis().max(1);
+        let used_mib = known.each.values().map(|rank| rank.mem_mib).sum();
+        self.history.record_host(token, Load { busy_pct: u32::try_from(busy_pct).ok(), used_mib });
     }
 
     fn look(&self, token: u64, processes: &ProcessTable, known: &mut Ranks) {
