@@ -2,7 +2,7 @@
 //! they promise.
 
 use crate::site::{NodeModel, Site, gpus, hgx, mock_v100, on_nodes};
-use scheduling::explain::why::why;
+use scheduling::explain::why::{HeldResource, why};
 use scheduling::explain::{feasibility_view, infeasibility};
 use scheduling::plan::{Cache, Limits, plan};
 use scheduling::queue::fair_share::queue;
@@ -74,6 +74,22 @@ fn why_lists_the_running_jobs_that_must_end_on_a_busy_node() {
     let latest = wait(&site, why.latest).unwrap();
     assert!((5 * MINUTE..=5 * MINUTE + GRACE).contains(&latest), "{latest} ms");
     assert_eq!(asks(&why), [("--gpus 2", true)]);
+}
+
+#[test]
+fn why_names_the_resource_through_which_a_job_is_in_the_way() {
+    let many_cores = Shape { cores_per_rank: 60, ..gpus(1) };
+    let much_memory = Shape { mem_mib_per_rank: 600 << 10, ..gpus(1) };
+    let cases = [(gpus(5), None), (many_cores, Some(HeldResource::Cores)), (much_memory, Some(HeldResource::Memory))];
+    for (shape, through) in cases {
+        let mut site = Site::default();
+        site.join("n01", hgx("h100"));
+        let running = submit(&mut site, shape.clone(), 10 * MINUTE);
+        site.start();
+        let job = submit(&mut site, shape, 10 * MINUTE);
+        let holders: Vec<_> = ask(&site, job).holders.iter().map(|holder| (holder.job, holder.through)).collect();
+        assert_eq!(holders, [(running, through)]);
+    }
 }
 
 #[test]

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use statemachine::command::TaskPlacement;
-use statemachine::nodes::fit;
+use statemachine::nodes::fit::{self, NoFit};
 use statemachine::record::{Counts, Job, Lease, Part};
-use statemachine::rules::caps::{Asks, Held, QuotaHit};
+use statemachine::rules::caps::{Asks, Held, QuotaHit, Resource};
 use statemachine::spec::Shape;
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
@@ -35,6 +35,36 @@ pub struct Holder {
     pub ends_ms: Option<u64>,
     /// The job is not running yet: it has a planned start, or starts now.
     pub waits: bool,
+    /// The resource through which it is in the way, unless that is GPUs.
+    pub through: Option<HeldResource>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeldResource {
+    Cores,
+    Memory,
+    /// Or licenses.
+    Devices,
+}
+
+impl HeldResource {
+    fn lacking(no_fit: &NoFit) -> Option<Self> {
+        match no_fit {
+            NoFit::Cores { .. } => Some(Self::Cores),
+            NoFit::Memory { .. } => Some(Self::Memory),
+            NoFit::Devices { .. } => Some(Self::Devices),
+            _ => None,
+        }
+    }
+
+    fn busy_in(reason: &Reason) -> Option<Self> {
+        match reason {
+            Reason::CoresBusy { .. } => Some(Self::Cores),
+            Reason::MemBusy { .. } => Some(Self::Memory),
+            Reason::DevicesBusy { .. } => Some(Self::Devices),
+            _ => None,
+        }
+    }
 }
 
 /// The parts that must end before the task's start. If that is unknown, those on the node that comes nearest, or
@@ -63,6 +93,7 @@ pub(super) fn holders(
             let mut found: Vec<Holder> = running.collect();
             found.extend(forecast.before.iter().flat_map(starting).filter(|holder| nodes.contains(&holder.node)));
             found.extend(ahead(state, forecast, reason, &nodes));
+            found.iter_mut().filter(|it| it.waits).for_each(|it| it.through = HeldResource::busy_in(reason));
             found
         }
     };
@@ -83,6 +114,7 @@ pub(super) fn holders(
             devices: Counts::new(),
             ends_ms: None,
             waits: true,
+            through: None,
         });
     }
     holders.sort_compact(|holder| (Reverse(holder.gpus), holder.job, holder.node));
@@ -117,13 +149,13 @@ fn on_node(
         tokens.iter().filter_map(lease).filter(|(_, lease)| by_then(lease)).collect();
     ending.sort_compact(|(token, lease)| Reverse((end_ms(lease).unwrap_or(u64::MAX), *token)));
     let first = forecast.before.iter().flat_map(|place| &place.parts).filter(|part| part.node == id);
-    let fits = |leaving: &[Token]| {
-        let (node, alloc) = (state.nodes.get(&id), state.free_after(id, leaving, task));
-        node.zip(alloc).is_some_and(|(node, mut alloc)| {
-            first.clone().for_each(|part| allocations::take(&mut alloc, part));
-            fit::room_for(&node.value, &alloc, shape).is_ok()
-        })
+    let alloc_after = |leaving: &[Token]| {
+        let mut alloc = state.free_after(id, leaving, task)?;
+        first.clone().for_each(|part| allocations::take(&mut alloc, part));
+        Some((&state.nodes.get(&id)?.value, alloc))
     };
+    let fits =
+        |leaving: &[Token]| alloc_after(leaving).is_some_and(|(node, it)| fit::room_for(node, &it, shape).is_ok());
     // `free_after` treats decided attempts as gone, so they always stay in the list.
     let is_decided = |lease: &Lease| lease.verdict.is_some();
     let mut needed: Vec<Token> = ending.iter().map(|(token, _)| *token).collect();
@@ -135,8 +167,18 @@ fn on_node(
             }
         }
     }
-    let needed = ending.into_iter().filter(|(token, _)| needed.contains(token));
-    needed.flat_map(|(_, lease)| of_lease((state, silent_nodes), lease)).filter(|holder| holder.node == id).collect()
+    let mut holders = Vec::new();
+    for (token, lease) in ending.into_iter().filter(|(token, _)| needed.contains(token)) {
+        // What the task would still lack if all others had left. GPUs that it would lack come first.
+        let others: Vec<Token> = needed.iter().copied().filter(|other| *other != token).collect();
+        let through = alloc_after(&others).and_then(|(node, alloc)| {
+            let lacking = HeldResource::lacking(&fit::room_beside_gpus(node, &alloc, shape).err()?);
+            if fit::has_gpus_for(node, &alloc, shape) { lacking } else { None }
+        });
+        let parts = of_lease((state, silent_nodes), lease).into_iter().filter(|holder| holder.node == id);
+        holders.extend(parts.map(|holder| Holder { through, ..holder }));
+    }
+    holders
 }
 
 pub(super) fn of_lease((state, silent_nodes): (&State, &BTreeSet<NodeId>), lease: &Lease) -> Vec<Holder> {
@@ -151,6 +193,7 @@ pub(super) fn of_lease((state, silent_nodes): (&State, &BTreeSet<NodeId>), lease
         devices: part.devices.counts(),
         ends_ms,
         waits: false,
+        through: None,
     };
     lease.parts.iter().map(part).collect()
 }
@@ -167,6 +210,7 @@ fn starting(place: &TaskPlacement) -> impl Iterator<Item = Holder> + '_ {
         devices: part.devices.counts(),
         ends_ms: None,
         waits: true,
+        through: None,
     })
 }
 
@@ -192,6 +236,7 @@ fn ahead(state: &State, forecast: &TaskForecast, reason: &Reason, nodes: &[NodeI
         devices: Counts::new(),
         ends_ms: None,
         waits: true,
+        through: None,
     })
 }
 
@@ -211,14 +256,20 @@ pub(super) fn length_ms(state: &State, job: JobId) -> Option<u64> {
 fn of_account((state, silent_nodes): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> Vec<Holder> {
     let mut leases: Vec<&Lease> = state.leases_in(hit.account).collect();
     leases.retain(|lease| Held::of_job(lease.amounts.clone()).amount_of(hit.what) > 0);
-    leases.into_iter().flat_map(|lease| of_lease((state, silent_nodes), lease)).collect()
+    let through = match hit.what {
+        Resource::Cores => Some(HeldResource::Cores),
+        Resource::MemMib => Some(HeldResource::Memory),
+        Resource::Gpus | Resource::GpusOf(_) | Resource::Jobs => None,
+    };
+    let holders = leases.into_iter().flat_map(|lease| of_lease((state, silent_nodes), lease));
+    holders.map(|holder| Holder { through, ..holder }).collect()
 }
 
 /// The jobs that hold the license, each with how many.
 fn of_license((state, silent_nodes): (&State, &BTreeSet<NodeId>), name: &str) -> Vec<Holder> {
     let holder = |(token, count): (Token, u32)| {
         let first = of_lease((state, silent_nodes), &state.leases.get(&token)?.value).into_iter().next()?;
-        Some(Holder { devices: [(name.to_owned(), count)].into(), ..first })
+        Some(Holder { devices: [(name.to_owned(), count)].into(), through: Some(HeldResource::Devices), ..first })
     };
     state.license_holders(name).filter_map(holder).collect()
 }

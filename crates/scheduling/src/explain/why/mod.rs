@@ -37,7 +37,7 @@ use crate::queue::fair_share::{is_aged, waiting_task};
 use crate::queue::ledger::Ledger;
 use crate::queue::tenant_queue::Carryover;
 use guarantee::PendingJob;
-pub use holders::Holder;
+pub use holders::{HeldResource, Holder};
 use holders::{MAX_LISTED_HOLDERS, holders, last_to_end, length_ms, of_lease};
 use jobs_ahead::JobsAhead;
 use order_change::order_change_note;
