@@ -139,6 +139,7 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let leader = tokio::spawn(leader::run(replica.clone(), board.clone()));
     let api = Api::new(replica.clone(), board, token.clone());
     tasks.spawn(api.touch.clone().run(replica.clone()));
+    tasks.spawn(api.clone().remember_silence());
     tasks.spawn(api::audit::denied_calls::write_audit_records(api.clone()));
     let served = api::serve(listener, service_listener, api, options.access)
         .map_err(|error| ServerError::listen(&api_addr, &error))?;

@@ -201,7 +201,8 @@ async fn an_old_agent_that_registered_before_the_upgrade_gets_no_work_until_it_i
         after_epoch: agent.node.epoch,
         ..Default::default()
     };
-    let register = requests::register(request, ArrivalContext { real_ms: 0 }).expect("valid fields");
+    let register =
+        requests::register(request, ArrivalContext { real_ms: 0, is_at_latest_level: true }).expect("valid fields");
     let cmd = Cmd { request: None, actor: "tests".into(), body: Command::RegisterNode(Box::new(register)) };
     let outcome = running.replica.propose(cmd).await.expect("committed").0;
     let Outcome::Done(Reply::Registered { epoch, .. }) = outcome else { panic!("{outcome:?}") };
@@ -538,7 +539,7 @@ async fn only_agents_with_the_join_token_can_read_a_jobs_environment_values() {
     agent.client.report(report).await.expect("heard");
     agent.client.report_health(health).await.expect("heard");
 
-    let get = v1::GetJobRequest { job_id, ..Default::default() };
+    let get = v1::GetJobRequest::of(job_id);
     let shown = jobs.get_job(get).await.expect("shown").into_inner();
     let env = shown.spec.and_then(|spec| spec.body).expect("it has a command").env;
     assert_eq!(env.into_iter().collect::<Vec<_>>(), [("KEY".to_owned(), String::new())]);

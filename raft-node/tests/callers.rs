@@ -208,7 +208,7 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
     let submit = v1::SubmitJobRequest::new(job, "");
     let job_id = alice.submit_job(submit).await.expect("accepted").job_id;
     let watch = async |client: &proto::Client, output| {
-        let mut updates = client.watch_job(v1::WatchJobRequest { job_id, output }).await?;
+        let mut updates = client.watch_job(v1::WatchJobRequest::of(job_id, output)).await?;
         Ok::<_, proto::Error>(updates.message().await.expect("told").expect("the job").permit)
     };
     let (bob, victor) = (client("bob", Role::User).await, client("victor", Role::Viewer).await);
@@ -255,7 +255,7 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
     let read = watch(&alice, true).await.expect("permitted").expect("a permit");
     assert!(!read.opens_steps(), "one for the output alone");
 
-    let mut open = oscar.watch_job(v1::WatchJobRequest { job_id, output: true }).await.expect("an operator");
+    let mut open = oscar.watch_job(v1::WatchJobRequest::of(job_id, true)).await.expect("an operator");
     open.message().await.expect("told");
     assert_eq!(opened(), [format!("oscar: job {job_id} of alice")], "once an hour, and nothing of alice herself");
     let body = Command::SetPerson { name: "oscar".into(), role: Role::User };
@@ -423,8 +423,7 @@ async fn a_follower_forwards_caller_identities_and_ignores_forged_ones() {
     let jobs = JobsClient::new(plain);
     let submitted = retrying(|| async { jobs.clone().submit_job(submit.clone()).await }).await;
     let job_id = submitted.expect("passed on").into_inner().job_id;
-    let found =
-        retrying(|| async { jobs.clone().get_job(v1::GetJobRequest { job_id, ..Default::default() }).await }).await;
+    let found = retrying(|| async { jobs.clone().get_job(v1::GetJobRequest::of(job_id)).await }).await;
     let found = found.expect("shown");
     assert_eq!(found.into_inner().user, you);
 
@@ -503,16 +502,11 @@ impl Interceptor for Bearer {
 async fn responses_about(job_id: u64, at: &Channel, caller: &Bearer) -> Vec<String> {
     let mut jobs = JobsClient::with_interceptor(at.clone(), caller.clone());
     let mut keys = KeyspaceClient::with_interceptor(at.clone(), caller.clone());
-    let get = v1::GetJobRequest { job_id, ..Default::default() };
+    let get = v1::GetJobRequest::of(job_id);
     let list = v1::ListJobsRequest { ended: true, ..Default::default() };
     let why = v1::WhyJobRequest { job_id, ..Default::default() };
-    let watched = jobs
-        .watch_job(v1::WatchJobRequest { job_id, output: false })
-        .await
-        .expect("watched")
-        .into_inner()
-        .message()
-        .await;
+    let watched =
+        jobs.watch_job(v1::WatchJobRequest::of(job_id, false)).await.expect("watched").into_inner().message().await;
     let all = v1::GetRequest { key: "/".into(), prefix: true, ..Default::default() };
     let all = keys.get(all).await.expect("read").into_inner();
     let mut responses = vec![

@@ -128,7 +128,7 @@ struct Read {
 }
 
 async fn read(api: &Api, job_id: u64) -> Read {
-    let job = api.get_job(Request::new(v1::GetJobRequest { job_id, read: STALE })).await;
+    let job = api.get_job(Request::new(v1::GetJobRequest { job_id, read: STALE, with_reruns: false })).await;
     let list = v1::ListJobsRequest { ended: true, read: STALE, ..Default::default() };
     let list = api.list_jobs(Request::new(list)).await;
     let keys = v1::GetRequest { key: "/jobs/".into(), prefix: true, read: STALE, ..Default::default() };
@@ -198,7 +198,8 @@ async fn unrepairable_history_returns_a_data_loss_error() {
         assert!(text.contains("history of jobs 0 to 63") && text.contains("checksum"), "{text}");
     }
     // A job that never existed is still reported as not found.
-    let unknown = api(&group, 0).get_job(Request::new(v1::GetJobRequest { job_id: 99, read: STALE })).await;
+    let unknown =
+        api(&group, 0).get_job(Request::new(v1::GetJobRequest { job_id: 99, read: STALE, with_reruns: false })).await;
     assert_eq!(unknown.expect_err("unknown").code(), Code::NotFound);
     group.stop_all().await;
 }
@@ -374,7 +375,7 @@ async fn array_history_includes_tasks_cancelled_before_they_started() {
     let cancel = v1::CancelTasksRequest { request_id, array_job_id, ranges: ranges(2, 9), user, ..Default::default() };
     api(&group, 0).cancel_tasks(Request::new(cancel)).await.expect("accepted");
     run_tasks(group.replica(0), JobId(array_job_id), 2).await;
-    let get = v1::GetJobRequest { job_id: array_job_id + 6, read: STALE };
+    let get = v1::GetJobRequest { job_id: array_job_id + 6, read: STALE, with_reruns: false };
     let before = api(&group, 0).get_job(Request::new(get)).await.expect("in memory").into_inner();
     leave_memory(&mut group, 1).await;
     let after = api(&group, 0).get_job(Request::new(get)).await.expect("in history").into_inner();
@@ -415,7 +416,7 @@ async fn array_tasks_keep_their_command_in_history() {
     };
     let expected = ("SUCCEEDED".to_owned(), vec!["train".to_owned(), "--sweep".to_owned()], vec!["DATA".to_owned()]);
     for job_id in [array, array + 1, array + u64::from(TASKS)] {
-        let found = api.get_job(Request::new(v1::GetJobRequest { job_id, read: STALE })).await;
+        let found = api.get_job(Request::new(v1::GetJobRequest { job_id, read: STALE, with_reruns: false })).await;
         assert_eq!(ran(found.expect("in history").into_inner()), expected, "job {job_id}");
     }
     let list = v1::ListJobsRequest { ended: true, read: STALE, ..Default::default() };

@@ -2,6 +2,7 @@
 
 pub mod gang_files;
 pub mod job_name;
+pub mod reader;
 pub mod removal;
 pub mod request;
 pub mod schema;

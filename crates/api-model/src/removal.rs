@@ -163,7 +163,7 @@ mod tests {
     use std::future::ready;
 
     use super::*;
-    use crate::sweep::tests::now;
+    use crate::reader::tests::now;
 
     fn ended(id: u64) -> v1::Job {
         v1::Job { id, result: Some(Default::default()), attempts: vec![Default::default()], ..Default::default() }

@@ -5,14 +5,17 @@ use proto::v1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Task {
     pub id: u64,
+    /// For a lone task: the array in which it stands for a task.
     pub array: u64,
     pub index: u32,
+    /// It is an ordinary job that reruns one task.
+    pub is_lone: bool,
 }
 
 impl Task {
     /// As commands take it, such as `17_5`.
     pub fn label(self) -> String {
-        format!("{}_{}", self.array, self.index)
+        if self.is_lone { self.id.to_string() } else { format!("{}_{}", self.array, self.index) }
     }
 }
 
@@ -24,7 +27,7 @@ pub fn ranges(array: &v1::Job) -> &[v1::IndexRange] {
 /// The tasks of `array` that have one of these indexes, in order.
 pub fn selected<'a>(array: &'a v1::Job, indexes: &'a [v1::IndexRange]) -> impl Iterator<Item = Task> + 'a {
     let all = ranges(array).iter().flat_map(|range| range.first..=range.last);
-    let all = all.zip(array.id + 1..).map(|(index, id)| Task { id, array: array.id, index });
+    let all = all.zip(array.id + 1..).map(|(index, id)| Task { id, array: array.id, index, is_lone: false });
     all.filter(|task| nth_of(indexes, task.index).is_some())
 }
 
@@ -51,6 +54,29 @@ pub fn join(ranges: &mut Vec<v1::IndexRange>) {
     });
 }
 
+/// The indexes in any of these ranges, ascending.
+pub fn union(ranges: impl IntoIterator<Item = v1::IndexRange>) -> Vec<v1::IndexRange> {
+    let mut ranges = Vec::from_iter(ranges);
+    ranges.sort_unstable_by_key(|range| range.first);
+    join(&mut ranges);
+    ranges
+}
+
+/// The number of indexes.
+pub fn count(ranges: &[v1::IndexRange]) -> u32 {
+    ranges.iter().map(|range| range.last - range.first + 1).sum()
+}
+
+/// Whether the ascending `ranges` have this index.
+pub fn contains(ranges: &[v1::IndexRange], index: u32) -> bool {
+    ranges.get(ranges.partition_point(|range| range.last < index)).is_some_and(|range| range.first <= index)
+}
+
+/// The parts of `ranges` that are not in the ascending `others`.
+pub fn difference(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
+    ranges.iter().flat_map(|range| without(*range, others)).collect()
+}
+
 /// The parts of `ranges` that are also in the ascending `others`, in the order of `ranges`.
 pub fn intersection(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
     let mut common = Vec::new();
@@ -65,8 +91,10 @@ pub fn intersection(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec
 
 /// Subtracts the ascending `cancelled` ranges from `range`.
 pub fn without(range: v1::IndexRange, cancelled: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
-    let (mut left, mut next) = (Vec::new(), Some(range.first));
-    for gap in cancelled.iter().filter(|gap| gap.last >= range.first && gap.first <= range.last) {
+    let mut left = Vec::new();
+    let mut next = Some(range.first);
+    let from = cancelled.partition_point(|gap| gap.last < range.first);
+    for gap in cancelled[from..].iter().take_while(|gap| gap.first <= range.last) {
         if let Some(first) = next.filter(|first| *first < gap.first) {
             left.push(v1::IndexRange { first, last: gap.first - 1 });
         }

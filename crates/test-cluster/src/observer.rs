@@ -18,7 +18,7 @@ pub struct Observer<'a> {
 
 impl Observer<'_> {
     pub fn job(&self, job_id: u64) -> v1::Job {
-        let request = v1::GetJobRequest { job_id, ..Default::default() };
+        let request = v1::GetJobRequest::of(job_id);
         block_on(async || self.client(self.servers, TIMEOUT).get_job(request).await)
             .unwrap_or_else(|error| panic!("cannot read job {job_id}: {error}"))
     }

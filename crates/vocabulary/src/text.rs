@@ -43,6 +43,19 @@ pub fn gpu_repair_advice(node: &str) -> String {
     format!("reboot the node, or run ares node resume {node} --gpus once the GPUs are repaired")
 }
 
+/// `1,234,567`.
+pub fn grouped(value: u64) -> String {
+    let digits = value.to_string();
+    let mut text = String::new();
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -498,7 +498,7 @@ impl Cluster {
     }
 
     pub async fn job(&self, id: u64) -> v1::Job {
-        self.client().get_job(v1::GetJobRequest { job_id: id, ..Default::default() }).await.expect("the job is known")
+        self.client().get_job(v1::GetJobRequest::of(id)).await.expect("the job is known")
     }
 
     /// Waits until the job looks as wanted.

@@ -209,7 +209,7 @@ async fn wall_clock_is_off(cluster: &Cluster, at: usize, log_offset: usize) -> R
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_err(|error| error.to_string())?;
     let submit = v1::SubmitJobRequest::new(shell_job("true"), USER);
     let id = cluster.client().submit_job(submit).await.map_err(|error| format!("no job is accepted: {error}"))?.job_id;
-    let job = cluster.client().get_job(v1::GetJobRequest { job_id: id, ..Default::default() }).await;
+    let job = cluster.client().get_job(v1::GetJobRequest::of(id)).await;
     let job = job.map_err(|error| format!("job {id} can't be read: {error}"))?;
     let off = job.submitted_unix_ms - now.as_millis() as i64;
     if off.abs() > RIGHT_MS {

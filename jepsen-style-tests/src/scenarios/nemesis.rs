@@ -257,7 +257,7 @@ async fn all_end(cluster: &Cluster, jobs: &[Accepted], verdict: &mut Verdict) ->
     for accepted in jobs {
         loop {
             let id = accepted.ack.job_id;
-            let job = cluster.client().get_job(v1::GetJobRequest { job_id: id, ..Default::default() }).await;
+            let job = cluster.client().get_job(v1::GetJobRequest::of(id)).await;
             match job {
                 Ok(job) if job.result.is_some() => {
                     ended.push(job);

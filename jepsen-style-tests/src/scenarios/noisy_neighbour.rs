@@ -164,7 +164,7 @@ impl Run<'_> {
     /// Runs a job of the other user.
     async fn measure(&mut self, name: &str) -> Result<()> {
         let began = Instant::now();
-        let request = v1::GetJobRequest { job_id: submit(&self.quiet, "true").await?, ..Default::default() };
+        let request = v1::GetJobRequest::of(submit(&self.quiet, "true").await?);
         while self.quiet.get_job(request).await?.state != "SUCCEEDED" && began.elapsed() < WAIT_TIMEOUT {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

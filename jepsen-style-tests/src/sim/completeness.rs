@@ -85,6 +85,7 @@ mod tests {
             "the audit has no oracle for them; the planner's tests and the stories cover them",
         ),
         ("JobOptions.wait_for_nodes", "only the API reads it"),
+        ("JobOptions.lone_task", "it names a job's index to its program, and no decision depends on it"),
         ("JobOptions.abroad", "the federation tier covers it"),
     ];
 

@@ -274,6 +274,6 @@ async fn read(client: &Client, replica: usize, job: u64, process: usize, history
 }
 
 async fn has_ended(client: &Client, id: u64) -> bool {
-    let job = client.get_job(v1::GetJobRequest { job_id: id, ..Default::default() }).await;
+    let job = client.get_job(v1::GetJobRequest::of(id)).await;
     job.is_ok_and(|job| job.result.is_some())
 }

@@ -88,7 +88,7 @@ async fn all_succeed(client: &Client, acks: &[Ack]) -> Result<(), String> {
     for &Ack { job_id, .. } in acks {
         let deadline = Instant::now() + JOB_TIMEOUT;
         loop {
-            let job = client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await;
+            let job = client.get_job(v1::GetJobRequest::of(job_id)).await;
             match job.as_ref().ok().and_then(|job| job.result.as_ref()) {
                 Some(result) if result.outcome == "SUCCEEDED" => break,
                 None if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(100)).await,

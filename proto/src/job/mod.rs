@@ -6,6 +6,7 @@ pub mod image;
 pub mod lease;
 mod note;
 pub mod partition;
+mod requests;
 pub mod restore;
 pub mod sought;
 pub mod trace;

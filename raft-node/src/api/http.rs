@@ -40,6 +40,11 @@ impl web::Host for Api {
         Client::new(Vec::new(), identity).transport_to_agent(address).ok()
     }
 
+    fn client(&self) -> Option<Client> {
+        let identity = Identity::new(&self.cluster, "").ok()?.trusting(self.replica.tls());
+        Some(Client::new(vec![self.address()], identity))
+    }
+
     fn admit(&self, peer: Option<&PeerInfo>, headers: &HeaderMap) -> Result<Option<Call>, Status> {
         self.admit_call(peer, headers, Protocol::Http)
     }

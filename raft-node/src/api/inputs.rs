@@ -186,6 +186,10 @@ impl Api {
         for id in parents.iter().map(|parent| JobId(parent.job_id)) {
             let (whole, index) = self.read_with_repair(|| ready(self.array_position(state, id))).await?;
             let (job, _) = self.read_with_repair(|| ready(self.records(state, whole))).await?;
+            if job.spec.lone_task().is_some() {
+                reruns.lone_tasks.insert(job.spec.again_of(), id);
+                continue;
+            }
             reruns.jobs.insert((job.spec.again_of(), index), (id, whole));
             if let Some(tasks) = job.spec.array().filter(|_| index.is_none()) {
                 reruns.arrays.push((job.spec.again_of(), id, tasks.clone()));
@@ -208,11 +212,7 @@ impl Api {
 
     /// A task's array and index, or else the job itself.
     pub(super) fn array_position(&self, state: &State, id: JobId) -> Result<(JobId, Option<u32>), HistoryReadError> {
-        let task = match state.unstarted_task(id) {
-            None => self.records(state, id)?.0.element().map(|element| (element.array, element.index)),
-            task => task,
-        };
-        Ok(task.map_or((id, None), |(array, index)| (array, Some(index))))
+        Ok(self.task_position(state, id)?.map_or((id, None), |task| (task.array, Some(task.index))))
     }
 
     /// An ended job with the attempt that left its results, from memory or history.
@@ -252,6 +252,8 @@ fn named_input<'a>(state: &'a State, id: JobId, asked: &v1::JobInput) -> Option<
 struct Reruns {
     /// By the old job, or its array and index: the new job, and its array or else itself.
     jobs: BTreeMap<(JobId, Option<u32>), (JobId, JobId)>,
+    /// By the old task or lone task: the new lone task.
+    lone_tasks: BTreeMap<JobId, JobId>,
     /// The old array, the new one, and the tasks of the new one.
     arrays: Vec<(JobId, JobId, Array)>,
 }
@@ -259,6 +261,11 @@ struct Reruns {
 impl Reruns {
     /// `position` is that of the input's job, as [`Api::array_position`] returns it.
     fn redirect(&self, input: &mut JobInput, position: (JobId, Option<u32>)) {
+        if let Some(&job) = self.lone_tasks.get(&input.job) {
+            input.job = job;
+            input.task = input.task.map(|task| InputTask { awaited: job, ..task });
+            return;
+        }
         if let Some(&(job, array)) = self.jobs.get(&position) {
             input.job = job;
             input.task = input.task.map(|task| InputTask { array, awaited: job, ..task });

@@ -21,9 +21,10 @@ mod resubmit;
 pub(super) mod site_defaults;
 mod slurm_tasks;
 pub(super) mod submissions;
-mod summary;
+pub(super) mod summary;
+pub(super) mod sweeps;
 mod update;
-pub(super) mod view;
+pub(crate) mod view;
 
 use std::future::ready;
 use std::sync::Arc;
@@ -34,10 +35,11 @@ use scheduling::Forecast;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
 use statemachine::command::{Command, JobAction};
-use statemachine::record::{HistoryRow, Phase};
+use statemachine::record::{Element, HistoryRow, Phase};
 use statemachine::storage::{StateImage, StorageError};
 use statemachine::{Cmd, JobId, RequestId, State, TaskKey};
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -46,6 +48,7 @@ use super::{Api, requests};
 use crate::auth::authenticate::Person;
 use crate::auth::rbac::explain_rejection;
 use crate::replica::Applied;
+use control::Change;
 use filter::ListQuery;
 use history::HistoryReadError;
 use pagination::Cursor;
@@ -59,6 +62,7 @@ const MAX_BRIEF_PAGE_SIZE: usize = 20_000;
 const WATCH_BUFFER: usize = 4;
 /// Shortest time between two updates for a watcher.
 const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Age up to which an expected start is shown to watchers without a new plan.
 const ESTIMATE_TTL: Duration = Duration::from_secs(2);
 
@@ -87,16 +91,16 @@ impl v1::jobs_server::Jobs for Api {
         let user = requests::user(person.as_ref(), &request.user)?;
         let resubmit::Resubmission { submit, checkpoints } = self.resubmission(&request, &user).await?;
         let warning = self.submission_warning(person.as_ref(), submit.spec.nice().into(), submit.spec.lease_ttl_ms);
+        let is_lone_task = submit.spec.lone_task().is_some();
         let submission = self.restricted(person.as_ref(), submissions::command(id, user, submit))?;
         let reply = self.submit(person.as_ref(), submission).await?;
         let checkpoints = checkpoints.into_iter().collect();
-        Ok(Response::new(v1::SubmitJobReply { checkpoints, ..submissions::with_warning(reply, warning) }))
+        Ok(Response::new(v1::SubmitJobReply { checkpoints, is_lone_task, ..submissions::with_warning(reply, warning) }))
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::CancelJobReply>, Status> {
         let (person, v1::CancelJobRequest { request_id, job_id, user, reason }) = requests::split_caller(request);
-        let command = control::command(JobId(job_id), None, JobAction::Cancel, reason);
-        self.control(person, (&request_id, &user), JobId(job_id), command).await?;
+        self.control(person, (&request_id, &user), job_id, None, Change::Act(JobAction::Cancel, reason)).await?;
         Ok(Response::new(v1::CancelJobReply {}))
     }
 
@@ -106,17 +110,18 @@ impl v1::jobs_server::Jobs for Api {
     ) -> Result<Response<v1::CancelTasksReply>, Status> {
         let (person, request) = requests::split_caller(request);
         let v1::CancelTasksRequest { request_id, array_job_id, ranges, user, reason } = request;
-        let command = control::command(JobId(array_job_id), Some(control::ranges(&ranges)), JobAction::Cancel, reason);
-        self.control(person, (&request_id, &user), JobId(array_job_id), command).await?;
+        let change = Change::Act(JobAction::Cancel, reason);
+        self.control(person, (&request_id, &user), array_job_id, Some(ranges), change).await?;
         Ok(Response::new(v1::CancelTasksReply {}))
     }
 
     async fn kill_job(&self, request: Request<v1::KillJobRequest>) -> Result<Response<v1::KillJobReply>, Status> {
         let (person, v1::KillJobRequest { request_id, job_id, user, ranges, reason }) = requests::split_caller(request);
-        let (job, ranges, before) = (JobId(job_id), control::ranges(&ranges), self.replica.state());
-        let command = control::command(job, (!ranges.is_empty()).then(|| ranges.clone()), JobAction::Kill, reason);
-        self.control(person, (&request_id, &user), job, command).await?;
-        Ok(Response::new(v1::KillJobReply { warning: kill::warning(&before, job, &ranges).unwrap_or_default() }))
+        let before = self.replica.state();
+        let tasks = if ranges.is_empty() { None } else { Some(ranges.clone()) };
+        self.control(person, (&request_id, &user), job_id, tasks, Change::Act(JobAction::Kill, reason)).await?;
+        let warning = kill::warning(&before, JobId(job_id), &control::ranges(&ranges)).unwrap_or_default();
+        Ok(Response::new(v1::KillJobReply { warning }))
     }
 
     async fn remove_files(
@@ -143,15 +148,13 @@ impl v1::jobs_server::Jobs for Api {
         let (person, request) = requests::split_caller(request);
         let v1::SteerJobRequest { request_id, job_id, user, reason, as_operator } = request;
         let action = control::hold_action(person.as_ref(), &reason, as_operator);
-        let command = control::command(JobId(job_id), None, action, reason);
-        self.control(person, (&request_id, &user), JobId(job_id), command).await?;
+        self.control(person, (&request_id, &user), job_id, None, Change::Act(action, reason)).await?;
         Ok(Response::new(v1::SteerJobReply {}))
     }
 
     async fn release_job(&self, request: Request<v1::SteerJobRequest>) -> Result<Response<v1::SteerJobReply>, Status> {
         let (person, request) = requests::split_caller(request);
-        let job = JobId(request.job_id);
-        self.control(person, (&request.request_id, &request.user), job, Command::Release { job }).await?;
+        self.control(person, (&request.request_id, &request.user), request.job_id, None, Change::Release).await?;
         Ok(Response::new(v1::SteerJobReply {}))
     }
 
@@ -159,8 +162,7 @@ impl v1::jobs_server::Jobs for Api {
         let (person, request) = requests::split_caller(request);
         let v1::SteerTasksRequest { request_id, array_job_id, ranges, user, reason, as_operator } = request;
         let action = control::hold_action(person.as_ref(), &reason, as_operator);
-        let command = control::command(JobId(array_job_id), Some(control::ranges(&ranges)), action, reason);
-        self.control(person, (&request_id, &user), JobId(array_job_id), command).await?;
+        self.control(person, (&request_id, &user), array_job_id, Some(ranges), Change::Act(action, reason)).await?;
         Ok(Response::new(v1::SteerJobReply {}))
     }
 
@@ -169,9 +171,8 @@ impl v1::jobs_server::Jobs for Api {
         request: Request<v1::SteerTasksRequest>,
     ) -> Result<Response<v1::SteerJobReply>, Status> {
         let (person, request) = requests::split_caller(request);
-        let array = JobId(request.array_job_id);
-        let command = Command::HoldTasks { array, ranges: control::ranges(&request.ranges), held: false };
-        self.control(person, (&request.request_id, &request.user), array, command).await?;
+        let v1::SteerTasksRequest { request_id, array_job_id, ranges, user, .. } = request;
+        self.control(person, (&request_id, &user), array_job_id, Some(ranges), Change::Release).await?;
         Ok(Response::new(v1::SteerJobReply {}))
     }
 
@@ -183,21 +184,23 @@ impl v1::jobs_server::Jobs for Api {
         if self.replica.with_state(|state| state.may_have_unadopted_attempt(job)) {
             return Err(crate::auth::authenticate::adoption_pending());
         }
-        let command = control::command(job, None, JobAction::Requeue, request.reason);
-        self.control(person, (&request.request_id, &request.user), job, command).await?;
+        let change = Change::Act(JobAction::Requeue, request.reason);
+        self.control(person, (&request.request_id, &request.user), job.0, None, change).await?;
         Ok(Response::new(v1::SteerJobReply {}))
     }
 
     async fn update_job(&self, request: Request<v1::UpdateJobRequest>) -> Result<Response<v1::UpdateJobReply>, Status> {
         let (person, request) = requests::split_caller(request);
-        let job_id = request.job_id;
-        let (id, user) = self.owner(person.clone(), &request.request_id, JobId(job_id), &request.user)?;
         let warning = self.nice_warning(person.as_ref(), request.nice.unwrap_or(0));
-        let update = self.job_update(request)?;
-        let cmd = Cmd { request: Some(id), actor: user, body: Command::UpdateJob(update) };
-        let cmd = self.restricted(person.as_ref(), cmd)?;
-        self.check_feasible(&cmd).await?;
-        self.committed(self.replica.propose(cmd).await)?;
+        let (id, user) = self.owner(person.clone(), &request.request_id, JobId(request.job_id), &request.user)?;
+        let mut update = self.job_update(request)?;
+        if let Some(after) = update.needs.as_mut().and_then(|needs| needs.after.as_mut())
+            && let Some(parents) = self.dependencies_with_reruns(&self.replica.state(), after, &[]).await?
+        {
+            *after = parents;
+        }
+        let named = sweeps::Subject { id: update.job, request: id, ranges: None };
+        self.change_sweep(person.as_ref(), &user, named, Change::Update(Box::new(update))).await?;
         Ok(Response::new(v1::UpdateJobReply { warning, ..Default::default() }))
     }
 
@@ -212,13 +215,18 @@ impl v1::jobs_server::Jobs for Api {
     async fn get_job(&self, request: Request<v1::GetJobRequest>) -> Result<Response<v1::Job>, Status> {
         let (person, request) = requests::split_caller(request);
         let state = self.read(request.read).await?;
-        self.job(&state, person.as_ref(), JobId(request.job_id), Duration::ZERO).await.map(Response::new)
+        let id = JobId(request.job_id);
+        if request.with_reruns {
+            return self.job_with_reruns(&state, person.as_ref(), id, Duration::ZERO).await.map(Response::new);
+        }
+        self.job(&state, person.as_ref(), id, Duration::ZERO).await.map(Response::new)
     }
 
     async fn why_job(&self, request: Request<v1::WhyJobRequest>) -> Result<Response<v1::Why>, Status> {
         let (person, request) = requests::split_caller(request);
         let state = self.read(request.read).await?;
-        let id = JobId(request.job_id);
+        let named = JobId(request.job_id);
+        let id = self.leading_job(&state, named).await?;
         let notes = notes::of(&state, person.as_ref(), id);
         if state.is_held_unstarted(id) {
             return Ok(Response::new(notes::add_to_why(explain::of_held_task(&state, id), &notes)));
@@ -229,7 +237,7 @@ impl v1::jobs_server::Jobs for Api {
         if state.jobs.get(&waits).is_some_and(|job| job.value.ended.is_none()) {
             return Ok(Response::new(notes::add_to_why(self.why(state, person, waits).await?, &notes)));
         }
-        let job = self.job(&state, person.as_ref(), id, ESTIMATE_TTL).await?;
+        let job = self.job_with_reruns(&state, person.as_ref(), named, ESTIMATE_TTL).await?;
         let (revision, now_unix_ms) = (state.meta.rev.0, state.meta.wall_ms);
         let why = v1::Why { job_id: job.id, state: job.state, revision, now_unix_ms, ..Default::default() };
         Ok(Response::new(notes::add_to_why(why, &job.notes)))
@@ -238,8 +246,9 @@ impl v1::jobs_server::Jobs for Api {
     async fn preview_job(&self, request: Request<v1::SubmitJobRequest>) -> Result<Response<v1::Why>, Status> {
         let (person, request) = requests::split_caller(request);
         let user = requests::user(person.as_ref(), &request.user)?;
-        let submit = self.new_job(&user, *request.job.unwrap_or_default())?;
+        let mut submit = self.new_job(&user, *request.job.unwrap_or_default())?;
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        self.await_reruns(&mut submit).await?;
         self.check_inputs(person.as_ref(), &submit.body.inputs).await?;
         let body = Command::SubmitJob(Box::new(submit.clone()));
         self.restricted(person.as_ref(), Cmd { request: None, actor: user.clone(), body })?;
@@ -299,12 +308,12 @@ impl v1::jobs_server::Jobs for Api {
         // Subscribe before the first read, so that no change is missed.
         let applied = self.replica.applied();
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
-        let first = self.job(&state, person.as_ref(), id, ESTIMATE_TTL).await?;
+        let first = self.watched_job(&state, person.as_ref(), request).await?;
         let reader = person.as_ref().filter(|_| request.output);
         self.check_reader(reader, id).await?;
         self.note_reader(reader, id).await?;
         let (out, stream) = mpsc::channel(WATCH_BUFFER);
-        tokio::spawn(watch(self.clone(), person, request.output, first, applied, out));
+        tokio::spawn(watch(self.clone(), person, request, first, applied, out));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -323,19 +332,19 @@ impl v1::jobs_server::Jobs for Api {
     }
 }
 
-/// Sends the job whenever it looks different, until it has ended or the watcher is gone. `output`: with permits for its
-/// output.
+/// Sends the job whenever it looks different, until it has ended or the watcher is gone.
 async fn watch(
     api: Api,
     reader: Option<Person>,
-    output: bool,
-    first: v1::Job,
+    request: v1::WatchJobRequest,
+    mut last: v1::Job,
     mut applied: watch::Receiver<Applied>,
     out: mpsc::Sender<Result<v1::Job, Status>>,
 ) {
-    let (id, mut last) = (JobId(first.id), first);
+    let permit_for = if request.output { reader.as_ref() } else { None };
+    let mut next_read = Instant::now();
     loop {
-        let update = api.with_permit(reader.as_ref().filter(|_| output), last.clone()).await;
+        let update = api.with_permit(permit_for, last.clone()).await;
         let is_over = last.result.is_some() || update.is_err();
         if out.send(update).await.is_err() || is_over {
             return;
@@ -349,16 +358,20 @@ async fn watch(
                     return;
                 }
             }
-            tokio::time::sleep(MIN_WATCH_INTERVAL).await;
+            if Instant::now() < next_read {
+                tokio::time::sleep_until(next_read).await;
+            }
             applied.mark_unchanged();
-            let state = api.state_now();
-            let next = match api.job(&state, reader.as_ref(), id, ESTIMATE_TTL).await {
+            let began = Instant::now();
+            let next = match api.watched_job(&api.state_now(), reader.as_ref(), request).await {
                 Ok(next) => next,
                 Err(status) => {
                     let _ = out.send(Err(status)).await;
                     return;
                 }
             };
+            // A job that is costly to read, such as a huge sweep, is read less often.
+            next_read = Instant::now() + MIN_WATCH_INTERVAL.max(4 * began.elapsed()).min(MAX_WATCH_INTERVAL);
             last.held_gpu_ms = next.held_gpu_ms;
             if next != last {
                 last = next;
@@ -390,6 +403,37 @@ impl Api {
             false => Arc::default(),
         };
         self.read_with_repair(|| ready(self.find(state, reader, id, &outlook))).await
+    }
+
+    async fn watched_job(
+        &self,
+        state: &State,
+        reader: Option<&Person>,
+        request: v1::WatchJobRequest,
+    ) -> Result<v1::Job, Status> {
+        let id = JobId(request.job_id);
+        if request.with_reruns {
+            return self.job_with_reruns(state, reader, id, ESTIMATE_TTL).await;
+        }
+        self.job(state, reader, id, ESTIMATE_TTL).await
+    }
+
+    /// The array and index of a task, whether it has started or not, from memory or history. `None` for any other ID.
+    pub(super) fn task_position(&self, state: &State, id: JobId) -> Result<Option<Element>, HistoryReadError> {
+        if let Some(job) = state.jobs.get(&id) {
+            return Ok(job.value.element());
+        }
+        if let Some((array, index)) = state.unstarted_task(id) {
+            return Ok(Some(Element { array, index }));
+        }
+        let image = self.image()?;
+        if let Some(row) = image.history(state, id)? {
+            return Ok(row.job.value.element());
+        }
+        let Some(row) = array_around(state, &image, id)? else { return Ok(None) };
+        let number = id.0.checked_sub(row.id.nth_task(0).0).and_then(|number| u32::try_from(number).ok());
+        let index = row.job.value.spec.array().zip(number).and_then(|(array, number)| array.index_of(number));
+        Ok(index.map(|index| Element { array: row.id, index }))
     }
 
     fn find(

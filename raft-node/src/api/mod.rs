@@ -23,7 +23,7 @@ pub mod requests;
 pub mod security;
 pub(crate) mod server;
 mod services;
-mod spec;
+pub(crate) mod spec;
 mod uploads;
 
 use std::sync::Arc;
@@ -69,6 +69,7 @@ pub struct Api {
     tables: BandwidthCache,
     outlooks: explain::EstimateCache,
     orders: jobs::OrderCache,
+    resubmissions: jobs::sweeps::ResubmissionIndex,
     overviews: overview::OverviewCache,
     silence: leader_view::LeaderView,
     refusals: denied_calls::DeniedCalls,
@@ -103,6 +104,7 @@ impl Api {
             tables,
             outlooks,
             orders: Default::default(),
+            resubmissions: Default::default(),
             overviews: Default::default(),
             silence,
             refusals,

@@ -132,18 +132,24 @@ impl Api {
         let idle = self.idle_parts(state);
         idle_gpus::mark(&mut nodes, &idle);
         let idle = idle_gpus::jobs(state, &idle);
+        let cut_off_since_unix_ms = self.touch.cut_off_since_unix_ms();
+        let retries = state.index.timers.iter().filter(|timer| matches!(timer.what, TimerKind::Retry(_))).count();
+        // An array has one row for all its waiting tasks.
+        let waiting_rows = (state.index.queue.len() + state.index.waiting.len() + retries) as u64;
         v1::Overview {
             stamp: proto::request_id(),
             now_unix_ms: now.unix_ms,
             cluster_clock_ms: state.meta.real_ms(),
             idle_count: idle.len() as u64,
             idle: idle.into_iter().take(MAX_LISTED_JOBS).collect(),
-            cut_off: !self.is_in_touch(),
+            cut_off: cut_off_since_unix_ms.is_some(),
+            cut_off_since_unix_ms: cut_off_since_unix_ms.unwrap_or(0),
+            failing_services: self.failing_services(state).take(MAX_LISTED_JOBS).collect(),
             machines: nodes,
             users,
             running: Some(glance(state.leases.len() as u64, running)),
             stalled: Some(self.stalled(state, &stranger)),
-            waiting: Some(glance(now.waiting_jobs, waiting)),
+            waiting: Some(v1::JobsGlance { count: now.waiting_jobs, ..glance(waiting_rows, waiting) }),
             hopeless: outlook.reasons().filter(|reason| reason.is_infeasible()).count() as u64,
             trend: self.overviews.trend().iter().copied().chain([now]).collect(),
         }
@@ -161,11 +167,10 @@ fn glance(count: u64, (mut first, next_page): (Vec<v1::Job>, String)) -> v1::Job
 
 pub(super) fn point(state: &State) -> v1::TrendPoint {
     let top = state.tenants.iter().filter(|(_, tenant)| tenant.parent.is_none());
-    let retries = state.index.timers.iter().filter(|timer| matches!(timer.what, TimerKind::Retry(_))).count();
     v1::TrendPoint {
         unix_ms: state.meta.wall_ms,
         held_gpus: top.map(|(_, tenant)| tenant.used.all_gpus()).sum(),
-        waiting_jobs: (state.index.queue.len() + state.index.waiting.len() + retries) as u64,
+        waiting_jobs: super::jobs::summary::count_waiting(state),
     }
 }
 

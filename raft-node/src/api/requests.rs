@@ -9,7 +9,7 @@ use statemachine::apply::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS};
 use statemachine::command::*;
 use statemachine::nodes::fit::MAX_GPUS;
 use statemachine::record::PastPart;
-use statemachine::record::{Class, Consumption, Evidence, Exit, Finding, GpuUse, Nic};
+use statemachine::record::{Class, Consumption, Evidence, Exit, Finding, GpuLoad, GpuUse, Nic, PartUse};
 use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_name};
 use tonic::{Request, Status};
 
@@ -79,6 +79,8 @@ pub(super) fn user(person: Option<&Person>, name: &str) -> Result<String, Status
 pub struct ArrivalContext {
     /// Real time; see [`Meta::real_ms`](statemachine::record::Meta::real_ms).
     pub real_ms: u64,
+    /// Whether the cluster can store what each node and GPU used.
+    pub is_at_latest_level: bool,
 }
 
 /// An exit that is reported within this time is dated at its report.
@@ -136,7 +138,7 @@ pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result
         .map(|part| FinishedPart {
             token: Token(part.token),
             exits: part.exits.iter().map(|exit| rank_exit(exit, present, &mut fields)).collect(),
-            consumed: consumed(part.consumed),
+            consumed: consumed(part.consumed.as_ref(), present),
         })
         .collect();
     fields.done(RegisterNode {
@@ -299,8 +301,9 @@ fn rank_exit(exit: &v1::RankExit, present: ArrivalContext, fields: &mut FieldErr
     RankExit { rank: exit.rank, exit: Exit { code: how.code, signal }, cause, ended_ms }
 }
 
-fn consumed(reported: Option<v1::Consumption>) -> Consumption {
-    let reported = reported.unwrap_or_default();
+fn consumed(reported: Option<&v1::Consumption>, present: ArrivalContext) -> Consumption {
+    let Some(reported) = reported else { return Consumption::default() };
+    let is_detailed = present.is_at_latest_level && reported.total_peak_mem_mib > 0;
     let gpus =
         GpuUse { looks: reported.gpu_looks, busy_sum: reported.gpu_busy_sum, peak_mib: reported.peak_gpu_mem_mib };
     Consumption {
@@ -312,10 +315,24 @@ fn consumed(reported: Option<v1::Consumption>) -> Consumption {
         oom_killed: reported.oom_killed_rank,
         gpu_overrun_mib: reported.gpu_overrun_mib,
         run_ms: reported.run_ms,
-        evidence: evidence(&reported),
+        evidence: evidence(reported),
         left_files: reported.left_files,
         system_cpu_ms: reported.system_cpu_ms,
+        parts: if is_detailed { vec![part_use(reported)] } else { Vec::new() },
     }
+}
+
+fn part_use(reported: &v1::Consumption) -> PartUse {
+    let percent = |value: u64| value.min(100) as u8;
+    let load = |gpu: &v1::GpuConsumption| GpuLoad {
+        slot: 0,
+        samples: u32::try_from(gpu.looks).unwrap_or(u32::MAX),
+        mean_pct: percent(gpu.busy_sum.checked_div(gpu.looks).unwrap_or(0)),
+        peak_pct: percent(gpu.peak_busy_pct.into()),
+        peak_mib: u32::try_from(gpu.peak_mem_mib).unwrap_or(u32::MAX),
+    };
+    let gpus = reported.gpus.iter().take(usize::from(u8::MAX)).map(load).collect();
+    PartUse { cpu_ms: reported.cpu_ms, peak_mib: reported.total_peak_mem_mib, gpus, ..PartUse::default() }
 }
 
 fn evidence(consumption: &v1::Consumption) -> Option<Evidence> {
@@ -348,7 +365,7 @@ pub fn past_part(part: v1::PastPart, present: ArrivalContext) -> Option<PastPart
         is_running: part.is_running,
         began_ms: present.late_ms(progress.started_ago_ms, START_REPORT_TOLERANCE_MS),
         exits: progress.exits.iter().map(|exit| rank_exit(exit, present, &mut fields)).collect(),
-        consumed: consumed(progress.consumed),
+        consumed: consumed(progress.consumed.as_ref(), present),
         checkpoint: statemachine::apply::check_checkpoint_path(&part.checkpoint)
             .is_ok()
             .then_some((part.checkpoint, part.checkpoint_step)),
@@ -374,8 +391,8 @@ fn report_item(item: v1::ReportItem, present: ArrivalContext, fields: &mut Field
         _ => 0,
     };
     let consumed = match &what {
-        What::Exited(exited) if exited.released => consumed(exited.consumed),
-        What::Released(released) => consumed(released.consumed),
+        What::Exited(exited) if exited.released => consumed(exited.consumed.as_ref(), present),
+        What::Released(released) => consumed(released.consumed.as_ref(), present),
         _ => Consumption::default(),
     };
     let what = match what {
@@ -428,17 +445,19 @@ fn launch_failed(failed: v1::LaunchFailed) -> PartReport {
 mod tests {
     use super::*;
 
+    const PRESENT: ArrivalContext = ArrivalContext { real_ms: 100_000, is_at_latest_level: true };
+
     #[test]
     fn a_late_report_keeps_the_time_of_its_event() {
         let ended_ms = |ended_ago_ms| {
             let exit = v1::RankExit { cause: "OWN".into(), ended_ago_ms, ..Default::default() };
-            rank_exit(&exit, ArrivalContext { real_ms: 100_000 }, &mut FieldErrors::default()).ended_ms
+            rank_exit(&exit, PRESENT, &mut FieldErrors::default()).ended_ms
         };
         assert_eq!([60_000, 900_000, 300, 0].map(ended_ms), [40_000, 1, 0, 0]);
         let began_ms = |started_ago_ms| {
             let started = v1::report_item::What::Started(v1::Started { port: 1, started_ago_ms });
             let item = v1::ReportItem { token: 7, what: Some(started) };
-            report_item(item, ArrivalContext { real_ms: 100_000 }, &mut FieldErrors::default()).unwrap().began_ms
+            report_item(item, PRESENT, &mut FieldErrors::default()).unwrap().began_ms
         };
         assert_eq!([60_000, 10, 1, 0].map(began_ms), [40_000, 99_990, 0, 0]);
     }
@@ -451,7 +470,7 @@ mod tests {
             ..Default::default()
         });
         let finished = [v1::FinishedPart { token: 3, started_ago_ms: 9_000, ..Default::default() }];
-        let began = began_ms(&running, &finished, ArrivalContext { real_ms: 100_000 });
+        let began = began_ms(&running, &finished, PRESENT);
         assert_eq!(began, [(Token(1), 99_500), (Token(3), 91_000)].into());
     }
 }

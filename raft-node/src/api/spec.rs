@@ -122,6 +122,7 @@ pub(super) fn submit(job: v1::JobSpec, is_at_latest_level: bool) -> Result<Submi
         wait_for_nodes: wait_for_nodes && is_at_latest_level,
         // Set for a new job, from its explicit options.
         wants_no_limit: false,
+        lone_task: None,
     };
     let name = name_or_default(name, &argv, attached.as_ref().is_some_and(|it| !it.script.is_empty()));
     let mut spec = JobSpec {
@@ -439,7 +440,7 @@ fn non_empty(text: String, default: &str) -> String {
 }
 
 /// The job's fields on the wire.
-pub(super) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpec {
+pub(crate) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpec {
     let gpu_types = state.requested_gpu_types(&job.spec.shape);
     v1::JobSpec {
         tenant: state.tenants.get(&job.tenant).map(|tenant| tenant.name.clone()).unwrap_or_default(),

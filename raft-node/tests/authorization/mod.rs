@@ -91,7 +91,7 @@ impl<'a> Caller<'a> {
             JobsCancelTasks | JobsHoldTasks | JobsReleaseTasks => {
                 self.send(rpc, v1::SteerJobRequest { request_id, job_id, ..Default::default() }).await
             }
-            JobsWatchJob => self.send(rpc, v1::WatchJobRequest { job_id, output: true }).await,
+            JobsWatchJob => self.send(rpc, v1::WatchJobRequest::of(job_id, true)).await,
             JobsPermitSteps => self.send(rpc, v1::PermitStepsRequest { job_id, ..Default::default() }).await,
             JobsRemoveFiles => {
                 let (job_id, paths) = (self.site.ended_job().await, vec![".".to_owned()]);
@@ -245,7 +245,7 @@ async fn a_user_credential_of_an_admin_has_no_operator_privileges() {
 async fn a_teammates_permit_is_for_reading_and_ends_with_the_membership() {
     let site = Site::start().await;
     let teammate = site.credentials.iter().find(|it| (it.name, it.role) == (TEAMMATE, Role::User)).unwrap();
-    let mut request = Request::new(v1::WatchJobRequest { job_id: site.job_id, output: true });
+    let mut request = Request::new(v1::WatchJobRequest::of(site.job_id, true));
     let (key, value) = teammate.header.as_ref().unwrap();
     request.metadata_mut().insert(*key, value.parse().unwrap());
     let mut jobs = v1::jobs_client::JobsClient::new(encrypted_to(&site.running.api_addr, teammate.tls.clone()));

@@ -100,7 +100,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
     match (method, steps.as_slice()) {
         ("get", ["version" | "docs" | "livez" | "readyz" | "openapi.json" | "cluster"]) => (Access::Public, ""),
         ("get", ["jobs", _, "logs" | "usage" | "files" | "table", ..]) => (Access::Readers, ""),
-        ("get", ["jobs"] | ["jobs", _] | ["jobs", _, "why" | "tasks" | "reruns", ..])
+        ("get", ["jobs"] | ["jobs" | "job-names", _] | ["jobs", _, "why" | "tasks" | "reruns", ..])
         | ("get", ["nodes" | "tenants" | "priorities" | "reservations" | "services" | "report" | "metrics", ..])
         | ("get", ["policy" | "rules" | "keys" | "events" | "queue"]) => (Access::AtLeast(Viewer), ""),
         ("get", ["audit"]) => (operator, ""),

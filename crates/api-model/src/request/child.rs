@@ -3,7 +3,7 @@
 use proto::v1;
 
 use super::pins;
-use crate::sweep::JobReader;
+use crate::reader::JobReader;
 
 /// The dependencies that end with their job.
 const AFTER_END: [&str; 3] = ["afterok", "afterany", "afternotok"];
@@ -38,13 +38,13 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::reader::tests::{NoJobs, now};
     use crate::request::{JobRequest, job_inputs};
-    use crate::sweep::tests::{Arrays, now};
 
     fn inputs_of_child(mut request: Value) -> Vec<String> {
         request["parent"] = json!({ "job": 7, "root": "/w" });
         let mut spec = serde_json::from_value::<JobRequest>(request).unwrap().into_spec();
-        now(add_parent_input(&Arrays(&[]), &mut spec));
+        now(add_parent_input(&NoJobs, &mut spec));
         job_inputs::format(&spec.body.unwrap().inputs)
     }
 

@@ -84,15 +84,20 @@ fn own_indexes(source: &v1::Job, reader: &v1::JobSpec) -> Result<Vec<v1::IndexRa
 /// One input for each of these tasks of the sweep.
 ///
 /// A job has few dependencies. So the reader waits for an array if it reads all of its tasks, and tasks that have already
-/// succeeded share one dependency.
-pub fn of_tasks(sweep: &Sweep, selected: &[v1::IndexRange], given: &JobInput) -> Vec<v1::JobInput> {
+/// `succeeded` share one dependency.
+pub fn of_tasks(
+    sweep: &Sweep,
+    succeeded: &[v1::IndexRange],
+    selected: &[v1::IndexRange],
+    given: &JobInput,
+) -> Vec<v1::JobInput> {
     let tasks: Vec<Task> = sweep.tasks(selected).collect();
     let mut counts = BTreeMap::<u64, usize>::new();
-    tasks.iter().for_each(|task| *counts.entry(task.array).or_default() += 1);
+    tasks.iter().filter(|task| !task.is_lone).for_each(|task| *counts.entry(task.array).or_default() += 1);
     let mut first_success = None;
     let input = |task: Task| {
-        let is_whole = counts[&task.array] == sweep.array_size(task);
-        let awaited_job_id = if sweep.has_succeeded(task) && !(is_whole && counts.len() == 1) {
+        let is_whole = !task.is_lone && counts[&task.array] == sweep.array_size(task.array);
+        let awaited_job_id = if tasks::contains(succeeded, task.index) && !(is_whole && counts.len() == 1) {
             *first_success.get_or_insert(task.id)
         } else if is_whole {
             task.array
@@ -149,7 +154,7 @@ fn indexes(inputs: &[v1::JobInput]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sweep::tests::Arrays;
+    use crate::sweep::tests::{ranges, sweep};
 
     const ALL: [v1::IndexRange; 1] = [v1::IndexRange { first: 0, last: u32::MAX }];
 
@@ -169,7 +174,7 @@ mod tests {
         assert!(check(&input("%a.tar"), false).is_err());
         assert!(check(&JobInput { read_only: true, ..input("%a.tar") }, true).is_ok());
 
-        let sweep = Arrays(&[(10, 0, "sss")]).sweep(10);
+        let sweep = sweep(3, &[]);
         for wrong in [JobInput { now: true, ..input("out") }, input("%a.tar")] {
             assert!(selected_indexes(&wrong, sweep.array(), None, &array(0, 2)).is_err());
         }
@@ -177,10 +182,10 @@ mod tests {
 
     #[test]
     fn each_task_reads_the_task_of_its_index_or_its_rerun() {
-        let sweep = Arrays(&[(10, 0, "sfss"), (20, 10, "-s")]).sweep(10);
+        let sweep = sweep(4, &[(20, &[1], &[1])]);
         let same = JobInput { same_index: true, read_only: true, ..input("out") };
         let indexes = selected_indexes(&same, sweep.array(), None, &array(1, 2)).unwrap().unwrap();
-        let inputs = of_tasks(&sweep, &indexes, &same);
+        let inputs = of_tasks(&sweep, &ALL, &indexes, &same);
         assert_eq!(
             inputs.iter().map(|input| (input.job_id, input.by_index)).collect::<Vec<_>>(),
             [(21, true), (13, true)]
@@ -192,19 +197,26 @@ mod tests {
 
     #[test]
     fn a_reader_waits_for_the_reruns_of_failed_tasks_and_never_for_their_array() {
-        let sweep = Arrays(&[(10, 0, "sfsffr"), (20, 10, "-s-f"), (30, 10, "---rr")]).sweep(10);
-        let inputs = of_tasks(&sweep, &ALL, &input("out"));
-        assert_eq!(inputs.iter().map(|input| input.job_id).collect::<Vec<_>>(), [11, 21, 13, 31, 32, 16]);
-        assert_eq!(inputs.iter().map(awaited_job).collect::<Vec<_>>(), [11, 11, 11, 30, 30, 16]);
+        let sweep = sweep(7, &[(20, &[1, 3], &[1]), (30, &[3, 4], &[3, 4]), (40, &[], &[6])]);
+        let inputs = of_tasks(&sweep, &ranges(&[0, 1, 2]), &ALL, &input("out"));
+        assert_eq!(inputs.iter().map(|input| input.job_id).collect::<Vec<_>>(), [11, 21, 13, 31, 32, 16, 40]);
+        assert_eq!(inputs.iter().map(awaited_job).collect::<Vec<_>>(), [11, 11, 11, 30, 30, 16, 40]);
     }
 
     #[test]
     fn an_array_expands_to_its_tasks_and_is_formatted_as_one_input() {
-        let sweep = Arrays(&[(17, 0, "---srr---r")]).sweep(17);
-        let mut all = of_tasks(&sweep, &ALL, &input("out"));
+        let sweep = Sweep::new(v1::Job {
+            id: 17,
+            spec: Some(v1::JobSpec {
+                array: Some(v1::Array { ranges: ranges(&[3, 4, 5, 9]), throttle: 0 }),
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        let mut all = of_tasks(&sweep, &ranges(&[3]), &ALL, &input("out"));
         assert_eq!(all.iter().map(|input| input.job_id).collect::<Vec<_>>(), [18, 19, 20, 21]);
         assert!(all.iter().all(|input| awaited_job(input) == 17));
-        let some = of_tasks(&sweep, &[v1::IndexRange { first: 5, last: 20 }], &input("log"));
+        let some = of_tasks(&sweep, &ranges(&[3]), &[v1::IndexRange { first: 5, last: 20 }], &input("log"));
         assert_eq!(some.iter().map(awaited_job).collect::<Vec<_>>(), [20, 21]);
 
         all.extend(some);

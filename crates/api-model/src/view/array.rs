@@ -73,6 +73,10 @@ pub struct ArrayProgress {
     pub skipped: u32,
     pub held: Vec<[u32; 2]>,
     pub cancelled_before_start: Vec<[u32; 2]>,
+    /// The jobs that rerun its unsuccessful tasks, oldest first. Its state and counts then include them. Left out in
+    /// lists, where each job stands for itself.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reruns: Vec<u64>,
 }
 
 impl ArrayProgress {
@@ -90,6 +94,7 @@ impl ArrayProgress {
             skipped: progress.skipped,
             held: index_ranges(&job.held_indexes),
             cancelled_before_start: index_ranges(&job.cancelled_indexes),
+            reruns: crate::sweep::reruns(job).iter().map(|rerun| rerun.job_id).collect(),
         }
     }
 }
@@ -106,4 +111,14 @@ pub fn listed_state(job: &v1::Job) -> JobState<'_> {
     } else {
         JobState::parse(&job.state)
     }
+}
+
+/// `218 (SUCCEEDED), 240 (RUNNING)`: the newest reruns of a sweep; empty if it has none.
+pub fn describe_reruns(job: &v1::Job) -> String {
+    const MAX_LISTED_JOBS: usize = 5;
+    let reruns = crate::sweep::reruns(job);
+    let older = reruns.len().saturating_sub(MAX_LISTED_JOBS);
+    let named: Vec<String> = reruns[older..].iter().map(|it| format!("{} ({})", it.job_id, it.state)).collect();
+    let more = if older > 0 { format!(" and {older} earlier") } else { String::new() };
+    named.join(", ") + &more
 }

@@ -105,6 +105,8 @@ pub struct ErrorGroup {
 #[derive(Serialize, JsonSchema)]
 pub struct FailedTask {
     pub index: u32,
+    /// The name that commands take, such as 17_5. For a task that was rerun, it names the rerun.
+    pub task: String,
     /// Its parameters, if the array is a sweep.
     pub item: Option<String>,
 }

@@ -81,7 +81,23 @@ fn job() -> v1::Job {
             parent_id: 5,
             cancelled_by: "carol".into(),
         }),
+        partitions_in_use: vec!["short".into()],
+        sweep: None,
         attempts: vec![v1::Attempt {
+            used: vec![v1::NodeUse {
+                node: "n1".into(),
+                cores: 8,
+                mem_mib: 4_096,
+                cpu_ms: 900,
+                peak_mem_mib: 512,
+                gpus: vec![v1::GpuUse {
+                    slot: 2,
+                    samples: 30,
+                    mean_busy_pct: 45,
+                    peak_busy_pct: 90,
+                    peak_mem_mib: 2_048,
+                }],
+            }],
             verdict_cause: v1::VerdictCause::Rank.into(),
             deciding_rank: Some(4),
             attempt: 2,

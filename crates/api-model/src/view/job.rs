@@ -107,6 +107,12 @@ pub struct Job {
     pub checkpoint_signal: Option<u32>,
     /// The job may run in any of these.
     pub partitions: Vec<String>,
+    /// Of several partitions, the one that it runs or ran in. A gang may span more than one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub partitions_in_use: Vec<String>,
+    /// What each node and GPU did in the newest attempt that has ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub efficiency: Option<super::Efficiency>,
     /// It was accepted whether or not the present nodes can run it.
     pub wait_for_nodes: bool,
     /// The reservation that the job runs in.
@@ -389,6 +395,8 @@ impl Job {
             ready: non_empty(&ready),
             server: job.server.as_ref().map(JobServer::new),
             stalled_since: Timestamp::optional(job.stalled_since_unix_ms),
+            partitions_in_use: job.partitions_in_use.clone(),
+            efficiency: super::Efficiency::of(job),
             partitions: job.spec.as_ref().map(v1::JobSpec::listed_partitions).unwrap_or_default(),
             wait_for_nodes,
             reservation: non_empty(&reservation),

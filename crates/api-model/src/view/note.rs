@@ -31,3 +31,16 @@ impl JobNote {
         }
     }
 }
+
+/// The effect of a hold on a job or array that has started, whose state does not show it.
+pub fn describe_hold(job: &v1::Job) -> Option<&'static str> {
+    let is_held = job.result.is_none() && job.spec.as_ref().is_some_and(|spec| spec.hold);
+    if !is_held || job.reason_code == "HELD" {
+        return None;
+    }
+    Some(if job.array.is_some() {
+        "it is held: its running tasks go on, but none starts until it is released"
+    } else {
+        "it is held: it goes on, but does not start again until it is released"
+    })
+}

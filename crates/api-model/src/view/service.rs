@@ -12,7 +12,7 @@ pub struct Service {
     pub name: String,
     pub user: String,
     pub tenant: String,
-    /// IDLE, PENDING, STARTING, READY, UPDATING or FAILED.
+    /// IDLE, PENDING, STARTING, READY, UPDATING, FAILING or FAILED.
     pub state: String,
     pub reason: String,
     /// At the replica that responded; null if it has no service listener.

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
+use vocabulary::text::memory;
 
 use super::attempt::Part;
 use super::diagnosis::Diagnosis;
@@ -70,6 +71,28 @@ pub struct Holder {
     pub devices: HashMap<String, u32>,
     pub ends: Option<Timestamp>,
     pub waits: bool,
+    /// The resource through which it is in the way, such as `96 cores on n1`.
+    pub holds: String,
+}
+
+/// What a job holds that a waiting one lacks, and where: `96 cores on n1`. Empty if it only goes first.
+pub fn describe_holding(holder: &v1::Holder) -> String {
+    let cores = || format!("{} core{}", holder.cores, if holder.cores == 1 { "" } else { "s" });
+    let what = match holder.resource() {
+        v1::HeldResource::Cores => cores(),
+        v1::HeldResource::Memory => format!("{} of memory", memory(holder.mem_mib)),
+        v1::HeldResource::Devices => {
+            let mut devices: Vec<String> =
+                holder.devices.iter().map(|(name, count)| format!("{name}:{count}")).collect();
+            devices.sort_unstable();
+            devices.join(" ")
+        }
+        _ if holder.gpu_share_milli > 0 => format!("{} GPU", super::format_gpus(holder.gpu_share_milli.into())),
+        _ if holder.gpus > 0 => format!("{} GPU{}", holder.gpus, if holder.gpus == 1 { "" } else { "s" }),
+        _ if holder.cores > 0 => format!("{}, {}", cores(), memory(holder.mem_mib)),
+        _ => String::new(),
+    };
+    if holder.node.is_empty() { what } else { format!("{what} on {}", holder.node).trim_start().to_owned() }
 }
 
 impl Holder {
@@ -86,6 +109,7 @@ impl Holder {
             devices: holder.devices.clone(),
             ends: Timestamp::optional(holder.ends_unix_ms),
             waits: holder.waits,
+            holds: describe_holding(holder),
         }
     }
 }

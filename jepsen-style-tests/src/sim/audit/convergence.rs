@@ -81,7 +81,7 @@ impl World {
         let has_reason = |job| scheduling::reason_for(state, state.front_task(job), &Default::default()).is_some();
         let is_in_backoff = service.backoff().or(service.fallback().and_then(|it| it.backoff())).is_some();
         let is_explained = match status.phase {
-            ServicePhase::Starting => true,
+            ServicePhase::Starting | ServicePhase::Failing => true,
             ServicePhase::Pending => status.waiting.map_or(is_in_backoff, has_reason),
             _ => false,
         };

@@ -253,7 +253,7 @@ impl World {
         let replica = &self.replicas[at];
         let clock_ms = replica.leadership.as_deref().map_or(0, |leads| leads.cluster_ms(&replica.clock, self.now));
         let real_ms = replica.state.meta.real_at(clock_ms, replica.clock.wall_ms(self.now));
-        ArrivalContext { real_ms }
+        ArrivalContext { real_ms, is_at_latest_level: replica.state.is_at_latest_level() }
     }
 
     fn bodies(&self, at: usize, jobs: &[u64]) -> Vec<v1::JobBody> {

@@ -73,6 +73,7 @@ impl v1::cluster_server::Cluster for Api {
             level: u32::from(state.meta.level),
             known_level: u32::from(LEVEL),
             now_unix_ms: state.meta.wall_ms,
+            cut_off_since_unix_ms: self.touch.cut_off_since_unix_ms().unwrap_or(0),
         }))
     }
 

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::api::Api;
 use crate::api::admin::cluster::hidden_nodes;
-use crate::api::overview::{gpu_states, point};
+use crate::api::overview::gpu_states;
 use crate::api::server::response_headers;
 
 const MAX_GPU_TYPES: usize = 16;
@@ -38,7 +38,7 @@ impl Api {
             ca: self.own_ca(),
             gpus: self.stock(&state),
             running_jobs: state.leases.len() as u64,
-            waiting_jobs: point(&state).waiting_jobs.saturating_sub(state.index.loans.len() as u64),
+            waiting_jobs: crate::api::jobs::summary::count_waiting(&state),
             data: state.meta.federation.data.iter().cloned().collect(),
             takes_guests: false,
             // The previous release lends no job with an upload without this.

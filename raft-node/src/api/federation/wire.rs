@@ -253,6 +253,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
     let slots = gpus.into_iter().map(|gpus| gpus.numbers.into_iter().filter_map(|it| it.try_into().ok()).collect());
     let (looks, busy_sum) = attempt.gpu_busy_pct.map_or((0, 0), |busy| (1, busy.into()));
     let consumed = Consumption {
+        parts: Vec::new(),
         peak_mib: attempt.peak_mem_mib,
         cpu_ms: attempt.cpu_ms,
         stalled: false,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 use scheduling::explain::reason::{PULLING, Reason, advice_on};
-use scheduling::explain::why::{Holder, Suggestion, Why, why_after};
+use scheduling::explain::why::{HeldResource, Holder, Suggestion, Why, why_after};
 use scheduling::plan::Cache;
 use scheduling::{Forecast, Start};
 use statemachine::auth::rbac::abbreviate_names;
@@ -329,6 +329,12 @@ fn holder(state: &State, holder: &Holder) -> v1::Holder {
     let job = state.jobs.get(&holder.job).map(|job| &job.value);
     let ends = job.is_some_and(|job| job.spec.length_ms().is_some()) || is_ending(state, holder.job);
     let element = job.and_then(Job::element);
+    let resource = match holder.through {
+        None => v1::HeldResource::Unspecified,
+        Some(HeldResource::Cores) => v1::HeldResource::Cores,
+        Some(HeldResource::Memory) => v1::HeldResource::Memory,
+        Some(HeldResource::Devices) => v1::HeldResource::Devices,
+    };
     v1::Holder {
         job_id: holder.job.0,
         array_job_id: element.map_or(0, |element| element.array.0),
@@ -344,6 +350,7 @@ fn holder(state: &State, holder: &Holder) -> v1::Holder {
         waits: holder.waits,
         overdue: ends && holder.ends_ms.is_none() && !holder.waits,
         devices: holder.devices.clone().into_iter().collect(),
+        resource: resource.into(),
     }
 }
 

@@ -152,6 +152,7 @@ fn deciding_part(submit: &SubmitJob) -> Command {
     if let Some(terms) = &mut spec.terms {
         terms.after.clear();
         terms.again_of = JobId(0);
+        terms.lone_task = None;
     }
     Command::SubmitJob(Box::new(SubmitJob {
         tenant: submit.tenant.clone(),

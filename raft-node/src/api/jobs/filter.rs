@@ -70,7 +70,10 @@ impl ListQuery<'_> {
         let attempts = ended.into_iter().flat_map(|task| &task.attempts);
         let ran_on: Vec<String> = attempts.flat_map(|row| self.state.machines_of(row)).collect();
         let is_wanted = |name: &str| self.filter.partitions.iter().any(|wanted| wanted == name);
-        let is_in_partition = || seen.iter().any(|seen| seen.job.spec.listed_partitions().into_iter().any(is_wanted));
+        let is_in_partition = || match self.state.partitions_in_use(view.job, job) {
+            [] => seen.iter().any(|seen| seen.job.spec.listed_partitions().into_iter().any(is_wanted)),
+            in_use => in_use.iter().any(|name| is_wanted(name)),
+        };
         self.has_options(&job.spec)
             && (self.filter.partitions.is_empty() || is_in_partition())
             && self.filter.has(&Facts {

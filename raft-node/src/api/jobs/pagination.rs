@@ -79,6 +79,9 @@ impl Api {
             let scan_limit = SCAN_BATCH_SIZE.min((upto - known) * scan_factor);
             at = self.fill(list, at, (upto, scan_limit), (&mut reasons, &mut queue), &mut jobs)?;
             jobs[known..].iter_mut().for_each(attachments::shorten);
+            if list.brief {
+                jobs[known..].iter_mut().flat_map(|job| &mut job.attempts).for_each(|attempt| attempt.used.clear());
+            }
             if !list.takes_all() && (jobs.len() - known) * 2 < scan_limit && scan_limit < SCAN_BATCH_SIZE {
                 scan_factor *= 4;
             }

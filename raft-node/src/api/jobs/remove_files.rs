@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 use vocabulary::removal::{is_everything, normalized};
 
 use super::history::HistoryReadError;
+use super::sweeps::Subject;
 use crate::api::security::users::check_rights;
 use crate::api::{Api, errors, requests};
 use crate::auth::authenticate::Person;
@@ -48,6 +49,12 @@ struct Places {
 }
 
 impl Places {
+    fn add(&mut self, other: Self) {
+        self.known.extend(other.known);
+        self.has_more |= other.has_more;
+        self.has_remote |= other.has_remote;
+    }
+
     /// The nodes that may have the files. Any reachable one may, in its cache of read-only inputs.
     fn node_names(&self, state: &State) -> Vec<String> {
         let mut nodes: BTreeSet<NodeId> = self.known.iter().map(|place| place.node).collect();
@@ -67,46 +74,78 @@ impl Api {
         person: Option<&Person>,
         request: v1::RemoveFilesRequest,
     ) -> Result<v1::RemoveFilesReply, Status> {
-        let (id, user) = (requests::request_id(&request.request_id)?, requests::user(person, &request.user)?);
+        let id = requests::request_id(&request.request_id)?;
+        let user = requests::user(person, &request.user)?;
         self.context()?;
-        let (state, subject) = (self.read(v1::ReadMode::Linearizable as i32).await?, JobId(request.job_id));
-        let record = state.unstarted_task(subject).map_or(subject, |(array, _)| array);
-        let (job, body) = self.read_with_repair(|| ready(self.records(&state, record))).await?;
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let ranges = if request.ranges.is_empty() { None } else { Some(request.ranges) };
+        let mut subjects = vec![Subject { id: JobId(request.job_id), request: id, ranges }];
+        if let Some(sweep) = self.sweep(&state, subjects[0].id).await? {
+            for rerun in sweep.reruns() {
+                subjects.extend(subjects[0].within(rerun, &user)?);
+            }
+        }
+        let paths: Vec<String> = request.paths.iter().map(|path| normalized(path)).collect();
+        let mut warnings = BTreeSet::new();
+        let mut places = Places::default();
+        let mut removals = Vec::new();
+        // All members are checked first, so that a refusal removes nothing.
+        for subject in &subjects {
+            let (remove, cwd) = self.checked_removal(&state, person, &user, subject, &paths).await?;
+            places.add(self.read_with_repair(|| ready(self.places(&state, &remove))).await?);
+            if !cwd.is_empty() {
+                warnings.insert(format!("Ares deletes nothing in {cwd:?}, where the job may have run"));
+            }
+            removals.push((subject.request, remove));
+        }
+        if places.has_remote {
+            warnings.insert("files in a partner cluster stay there until they expire".to_owned());
+        }
+        let is_repeated = state.requests.contains(&id);
+        if !is_repeated && !is_everything(&paths) && !self.check_paths(&state, &removals[0].1, &places).await? {
+            warnings.insert("nobody checked that these paths exist; they are relative to each task's directory".into());
+        }
+        for (request, remove) in removals {
+            let committed = self.commit(Some(request), user.clone(), Command::RemoveFiles(remove.into())).await;
+            committed.map_err(|refusal| explain_rejection(refusal, person))?;
+        }
+        // A later removal does as well, since the nodes carry them out in order.
+        let removal = self.replica.with_state(State::last_removal).0;
+        Ok(v1::RemoveFilesReply { warnings: Vec::from_iter(warnings), removal, nodes: places.node_names(&state) })
+    }
+
+    /// The removal for one job, if `apply` would accept it, and the directory that the job has named.
+    async fn checked_removal(
+        &self,
+        state: &State,
+        person: Option<&Person>,
+        user: &str,
+        subject: &Subject,
+        paths: &[String],
+    ) -> Result<(RemoveFiles, String), Status> {
+        let id = subject.id;
+        let array = state.unstarted_task(id).map(|(array, _)| array);
+        let (job, body) = self.read_with_repair(|| ready(self.records(state, array.unwrap_or(id)))).await?;
         if let Some(person) = person.filter(|person| person.role < Role::Operator) {
-            check_rights(&state, person, subject, (job.user, job.tenant), "removing its files")?;
+            check_rights(state, person, id, (job.user, job.tenant), "removing its files")?;
         }
         if !body.cwd.is_empty() && body.cwd_inode == 0 {
-            let what = format!("job {subject} has no directory of its own; Ares deletes nothing in {:?}", body.cwd);
+            let what = format!("job {id} has no directory of its own; Ares deletes nothing in {:?}", body.cwd);
             return Err(error::refusal(reason::CONFLICT, what));
         }
+        let own_record = if array.is_none() { Some(&job) } else { None };
         let remove = RemoveFiles {
-            subject,
-            jobs: selected_jobs(subject, Some(&job).filter(|_| record == subject), &request.ranges)?,
-            paths: request.paths.iter().map(|path| normalized(path)).collect(),
+            subject: id,
+            jobs: selected_jobs(id, own_record, subject.ranges.as_deref().unwrap_or_default())?,
+            paths: paths.to_vec(),
             owner: state.user_name(job.user).to_owned(),
             tenant: job.tenant,
         };
         // A repeated request gets its stored response, although its paths are gone by now.
-        let is_repeated = state.requests.contains(&id);
-        if !is_repeated {
-            state.check_removal(&user, &remove).map_err(|no| explain_rejection(errors::rejected(&no), person))?;
+        if !state.requests.contains(&subject.request) {
+            state.check_removal(user, &remove).map_err(|no| explain_rejection(errors::rejected(&no), person))?;
         }
-        let places = self.read_with_repair(|| ready(self.places(&state, &remove))).await?;
-        let mut warnings = Vec::new();
-        if places.has_remote {
-            warnings.push("files in a partner cluster stay there until they expire".to_owned());
-        }
-        if !is_repeated && !is_everything(&remove.paths) && !self.check_paths(&state, &remove, &places).await? {
-            warnings.push("nobody checked that these paths exist; they are relative to each task's directory".into());
-        }
-        if !body.cwd.is_empty() {
-            warnings.push(format!("Ares deletes nothing in {:?}, where the job may have run", body.cwd));
-        }
-        let committed = self.commit(Some(id), user, Command::RemoveFiles(remove.into())).await;
-        committed.map_err(|refusal| explain_rejection(refusal, person))?;
-        // A later removal does as well, since the nodes carry them out in order.
-        let removal = self.replica.with_state(State::last_removal).0;
-        Ok(v1::RemoveFilesReply { warnings, removal, nodes: places.node_names(&state) })
+        Ok((remove, body.cwd))
     }
 
     pub(super) async fn await_nodes_removal(

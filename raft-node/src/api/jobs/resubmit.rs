@@ -2,6 +2,7 @@
 //! hold secrets, so only the job's own user may do this.
 
 mod checkpoints;
+mod lone_task;
 
 use std::collections::HashMap;
 use std::future::ready;
@@ -43,7 +44,28 @@ impl Api {
         if request.resume && request.afresh {
             return Err(error::invalid_fields(&[("resume".to_owned(), "cannot be combined with afresh".to_owned())]));
         }
-        let mut state = self.state_now();
+        let state = self.state_now();
+        let id = JobId(request.job_id);
+        let Some(task) = self.read_with_repair(|| ready(self.task_position(&state, id))).await? else {
+            return self.repeat_job(state, request, user).await;
+        };
+        let ranges = spec::ranges(&[(task.index, task.index)]);
+        let of_array = v1::ResubmitJobRequest { job_id: task.array.0, ranges, ..request.clone() };
+        let mut resubmission = self.repeat_job(state.clone(), &of_array, user).await?;
+        if state.is_at_latest_level() {
+            let (_, old_body) = self.read_with_repair(|| ready(self.records(&state, task.array))).await?;
+            lone_task::detach(&state, &mut resubmission.submit, id, task.index, &old_body);
+        }
+        Ok(resubmission)
+    }
+
+    /// Repeats a job that is no task of an array.
+    async fn repeat_job(
+        &self,
+        mut state: State,
+        request: &v1::ResubmitJobRequest,
+        user: &str,
+    ) -> Result<Resubmission, Status> {
         let id = JobId(request.job_id);
         let (job, mut body) = self.read_with_repair(|| ready(self.records(&state, id))).await?;
         body.env = resource_update::variables(&state, &job, &body).into_iter().collect();
@@ -63,18 +85,11 @@ impl Api {
         }
         let inherited = body.env.remove(restore::VARIABLE).map(|list| restore::read(&list)).unwrap_or_default();
         let old_body = body.clone();
-        let shown = spec::shown(&state, &job, Some(&body));
-        let names_persist = own_directory::names_persist(request.job.as_deref().unwrap_or(&shown));
-        let mut submit = submission(shown, &job, (id, body), request, state.is_at_latest_level())?;
-        let keeps_limit = submit.spec.limit_ms == job.spec.limit_ms;
-        let wants_no_limit = if keeps_limit { job.spec.wants_no_limit() } else { submit.spec.limit_ms == 0 };
-        submit.spec.set_wants_no_limit(wants_no_limit && state.is_at_latest_level());
-        reopen_defaults(&state, &job, &mut submit);
-        submit.job_defaults = job.given_defaults().iter().map(|given| given.value.clone()).collect();
-        submit.job_defaults.retain(|value| !matches!(value.field(), Field::Partition | Field::Class));
-        if state.is_at_latest_level() {
-            own_directory::begin_run(&mut submit, names_persist);
-        }
+        let mut submit = match request.job.as_deref() {
+            Some(new) if request.is_new_job => self.successor(user, id, &job, new.clone(), request)?,
+            _ => repetition(&state, id, &job, body, request)?,
+        };
+        lone_task::inherit(&job, &old_body, &mut submit);
         self.redirect_inputs(&state, &mut submit, &request.after).await?;
         let new_body = request.job.as_ref().and_then(|job| job.body.as_ref());
         let names_checkpoint = new_body.is_some_and(|body| body.env.contains_key("ARES_RESTORE_FROM"));
@@ -96,7 +111,8 @@ impl Api {
         let sets = state.resumable_checkpoints(submit.spec.again_of(), skips_successes);
         for set in sets.filter(|set| is_rerun(&set.task.1)) {
             let Some(newest) = set.pending_exit().or(set.saved().next()) else { continue };
-            managed.insert(set.task.1, displayed_path(set, newest));
+            let index = submit.spec.lone_task().map_or(set.task.1, |lone| lone.index);
+            managed.insert(index, displayed_path(set, newest));
             has_directory |= set.versions.iter().any(|version| version.persist.is_some());
             has_recorded |= !newest.path.is_empty();
         }
@@ -148,6 +164,23 @@ impl Api {
         Ok(Resubmission { submit, checkpoints: found })
     }
 
+    /// The submission of `new` in place of the old job, or of some of its tasks.
+    fn successor(
+        &self,
+        user: &str,
+        id: JobId,
+        old: &Job,
+        mut new: v1::JobSpec,
+        request: &v1::ResubmitJobRequest,
+    ) -> Result<SubmitJob, Status> {
+        let throttle = new.array.take().map_or(0, |array| array.throttle);
+        new.array = old.spec.array().map(|array| v1::Array { ranges: spec::ranges(&array.ranges), throttle });
+        apply_request(&mut new, id, request)?;
+        let mut submit = self.new_job(user, new)?;
+        submit.spec.terms.get_or_insert_default().again_of = id;
+        Ok(submit)
+    }
+
     /// A job with its command and variables, from memory or history.
     pub(crate) fn records(&self, state: &State, id: JobId) -> Result<(Job, Body), HistoryReadError> {
         if let Some(job) = state.jobs.get(&id) {
@@ -167,12 +200,67 @@ impl Api {
         let is_wanted =
             |outcome: &TaskOutcome| request.outcomes.iter().any(|name| name == enum_names::outcome(*outcome));
         let wanted: Vec<TaskOutcome> = TaskOutcome::ALL.into_iter().filter(is_wanted).collect();
+        let sweep = if request.with_reruns { self.sweep(&state, id).await? } else { None };
         // An array may have millions of tasks.
-        let found = tokio::task::spawn_blocking(move || state.tasks_that_ended(id, &job, &wanted)).await;
-        let found = found.map_err(|_| Status::internal("the search for tasks was interrupted"))?;
-        let ranges = spec::ranges(&found[..found.len().min(MAX_RANGES)]);
-        Ok(v1::ListTasksReply { ranges, more: found.len() > MAX_RANGES })
+        let find = move || match sweep {
+            Some(sweep) => sweep.ended(&wanted),
+            None => spec::ranges(&state.tasks_that_ended(id, &job, &wanted)),
+        };
+        let found = tokio::task::spawn_blocking(find).await;
+        let mut ranges = found.map_err(|_| Status::internal("the search for tasks was interrupted"))?;
+        let more = ranges.len() > MAX_RANGES;
+        ranges.truncate(MAX_RANGES);
+        Ok(v1::ListTasksReply { ranges, more })
     }
+}
+
+/// The submission that repeats the old job, with the request's changes.
+fn repetition(
+    state: &State,
+    id: JobId,
+    job: &Job,
+    body: Body,
+    request: &v1::ResubmitJobRequest,
+) -> Result<SubmitJob, Status> {
+    let shown = spec::shown(state, job, Some(&body));
+    let names_persist = own_directory::names_persist(request.job.as_deref().unwrap_or(&shown));
+    let mut submit = submission(shown, job, (id, body), request, state.is_at_latest_level())?;
+    let keeps_limit = submit.spec.limit_ms == job.spec.limit_ms;
+    let wants_no_limit = if keeps_limit { job.spec.wants_no_limit() } else { submit.spec.limit_ms == 0 };
+    submit.spec.set_wants_no_limit(wants_no_limit && state.is_at_latest_level());
+    reopen_defaults(state, job, &mut submit);
+    submit.job_defaults = job.given_defaults().iter().map(|given| given.value.clone()).collect();
+    submit.job_defaults.retain(|value| !matches!(value.field(), Field::Partition | Field::Class));
+    if state.is_at_latest_level() {
+        own_directory::begin_run(&mut submit, names_persist);
+    }
+    Ok(submit)
+}
+
+/// Gives `wanted`, which has all tasks of job `id`, the request's dependencies, limits and tasks.
+fn apply_request(wanted: &mut v1::JobSpec, id: JobId, request: &v1::ResubmitJobRequest) -> Result<(), Status> {
+    wanted.after.extend_from_slice(&request.after);
+    wanted.limit_ms = request.limit_ms.unwrap_or(wanted.limit_ms);
+    if let Some(mem_mib) = request.mem_mib_per_rank {
+        wanted.shape.get_or_insert_default().mem_mib_per_rank = mem_mib;
+    }
+    if request.ranges.is_empty() {
+        return Ok(());
+    }
+    let Some(array) = &mut wanted.array else {
+        return Err(error::refusal(
+            reason::CONFLICT,
+            format!("job {id} is not an array: it has no tasks to choose from"),
+        ));
+    };
+    let is_part =
+        |range: &v1::IndexRange| array.ranges.iter().any(|own| own.first <= range.first && range.last <= own.last);
+    if let Some(range) = request.ranges.iter().find(|range| !is_part(range)) {
+        let what = format!("array {id} has no tasks {}-{}", range.first, range.last);
+        return Err(error::refusal(reason::NOT_FOUND, what));
+    }
+    array.ranges.clone_from(&request.ranges);
+    Ok(())
 }
 
 /// Empties the fields that rules gave the old job and that the resubmission leaves as they were, so that the present
@@ -254,7 +342,7 @@ fn submission(
     if let Some(changed) = request.job.as_deref() {
         wanted = v1::JobSpec { array: wanted.array, ..changed.clone() };
     }
-    wanted.after.extend_from_slice(&request.after);
+    apply_request(&mut wanted, id, request)?;
     // A client is useless without a server.
     if !wanted.after.iter().any(is_server) {
         wanted.after.extend(servers);
@@ -273,30 +361,6 @@ fn submission(
     }
     if !wanted.priority_class.is_empty() {
         wanted.priority = 0;
-    }
-    wanted.limit_ms = request.limit_ms.unwrap_or(wanted.limit_ms);
-    if let Some(mem_mib) = request.mem_mib_per_rank {
-        wanted.shape.get_or_insert_default().mem_mib_per_rank = mem_mib;
-    }
-    let mut again_of = id;
-    if let Some(element) = job.element() {
-        let ranges = spec::ranges(&[(element.index, element.index)]);
-        wanted.array = Some(v1::Array { ranges, throttle: 0 });
-        again_of = element.array;
-    } else if !request.ranges.is_empty() {
-        let Some(array) = &mut wanted.array else {
-            return Err(error::refusal(
-                reason::CONFLICT,
-                format!("job {id} is not an array: it has no tasks to choose from"),
-            ));
-        };
-        let is_part =
-            |range: &v1::IndexRange| array.ranges.iter().any(|own| own.first <= range.first && range.last <= own.last);
-        if let Some(range) = request.ranges.iter().find(|range| !is_part(range)) {
-            let what = format!("array {id} has no tasks {}-{}", range.first, range.last);
-            return Err(error::refusal(reason::NOT_FOUND, what));
-        }
-        array.ranges.clone_from(&request.ranges);
     }
     let mut submit = spec::submit(wanted, pins_images)?;
     if request.job.is_some() {
@@ -319,23 +383,19 @@ fn submission(
         }
     }
     submit.body.env = env.into_iter().chain(submit.body.env).collect();
-    submit.spec.terms.get_or_insert_default().again_of = again_of;
+    submit.spec.terms.get_or_insert_default().again_of = id;
     Ok(submit)
 }
 
 #[cfg(test)]
 mod tests {
-    use statemachine::record::{ArrayRole, Element, Holds, JobExtras};
+    use statemachine::record::Holds;
     use statemachine::{QueueId, TenantId, UserId};
 
     use super::*;
 
     /// Resubmits job 17.
-    fn again(
-        wanted: &v1::JobSpec,
-        rare: Option<JobExtras>,
-        request: v1::ResubmitJobRequest,
-    ) -> Result<SubmitJob, Status> {
+    fn again(wanted: &v1::JobSpec, request: v1::ResubmitJobRequest) -> Result<SubmitJob, Status> {
         let first = spec::submit(wanted.clone(), true).expect("valid fields");
         let job = Job {
             spec: first.spec,
@@ -347,7 +407,7 @@ mod tests {
             submitted_wall_ms: 0,
             seq: 0,
             holds: Holds::default(),
-            rare: rare.map(Box::new),
+            rare: None,
             ended: None,
             unmet: 0,
         };
@@ -370,17 +430,13 @@ mod tests {
             ..Default::default()
         };
         let some = v1::ResubmitJobRequest { ranges: ranges(&[(3, 4), (25, 25)]), ..Default::default() };
-        let submit = again(&wanted, None, v1::ResubmitJobRequest { limit_ms: Some(60_000), ..some }).expect("accepted");
+        let submit = again(&wanted, v1::ResubmitJobRequest { limit_ms: Some(60_000), ..some }).expect("accepted");
         let array = submit.spec.array().expect("an array");
         assert_eq!((array.ranges.as_slice(), array.throttle), ([(3, 4), (25, 25)].as_slice(), 4));
         assert_eq!((submit.spec.again_of(), submit.spec.limit_ms, submit.hold), (JobId(17), 60_000, false));
         assert_eq!((submit.spec.begin_wall_ms(), submit.body.env["SEED"].as_str()), (0, "7"));
 
         let others = v1::ResubmitJobRequest { ranges: ranges(&[(8, 12)]), ..Default::default() };
-        assert!(again(&wanted, None, others).is_err_and(|no| no.message().contains("no tasks 8-12")));
-        let element = ArrayRole::Task(Element { array: JobId(9), index: 6 });
-        let task = again(&wanted, Some(JobExtras { role: Some(element), ..JobExtras::default() }), Default::default());
-        let spec = task.expect("accepted").spec;
-        assert_eq!((spec.again_of(), spec.array().map(|array| array.ranges.clone())), (JobId(9), Some(vec![(6, 6)])));
+        assert!(again(&wanted, others).is_err_and(|no| no.message().contains("no tasks 8-12")));
     }
 }

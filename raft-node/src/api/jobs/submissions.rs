@@ -4,6 +4,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use proto::{Failure, PATH_IN_HOME, error, reason, umask, v1};
+use statemachine::apply::request_digest;
 use statemachine::command::{Command, SubmitJob};
 use statemachine::record::{Body, Role, StoredReply};
 use statemachine::{Cmd, RequestId};
@@ -88,10 +89,39 @@ impl Api {
         differs.then_some(request)
     }
 
-    pub(super) async fn submit(&self, person: Option<&Person>, submission: Cmd) -> Result<v1::SubmitJobReply, Status> {
+    pub(super) async fn submit(
+        &self,
+        person: Option<&Person>,
+        mut submission: Cmd,
+    ) -> Result<v1::SubmitJobReply, Status> {
         self.check_takeover()?;
-        let warning = self.check_before_proposing(person, &submission).await?;
+        let warning = self.prepare(person, &mut submission).await?;
         Ok(with_warning(self.submitted(person, self.replica.propose(submission).await)?, warning))
+    }
+
+    /// Completes and checks a submission. Returns a warning, which may be empty.
+    async fn prepare(&self, person: Option<&Person>, submission: &mut Cmd) -> Result<String, Status> {
+        if let Command::SubmitJob(submit) = &mut submission.body {
+            self.await_reruns(submit).await?;
+        }
+        self.check_before_proposing(person, submission).await
+    }
+
+    /// Makes the job wait for the sweeps of the arrays that it names.
+    pub(super) async fn await_reruns(&self, submit: &mut SubmitJob) -> Result<(), Status> {
+        if submit.spec.after().is_empty() {
+            return Ok(());
+        }
+        let state = self.replica.state();
+        // Boxed, to keep the future of a plain submission small.
+        let rewritten = Box::pin(self.dependencies_with_reruns(&state, submit.spec.after(), &submit.body.inputs));
+        let Some(parents) = rewritten.await? else { return Ok(()) };
+        // A repeated request is the same one, although the sweep has moved on.
+        if submit.request_digest.is_none() && state.is_at_latest_level() {
+            submit.request_digest = Some(request_digest(&state, &Command::SubmitJob(Box::new(submit.clone()))));
+        }
+        submit.spec.terms.get_or_insert_default().after = parents;
+        Ok(())
     }
 
     /// The checks of a submission or a deployment that `apply` does not make. Returns a warning, which may be empty.
@@ -153,8 +183,8 @@ impl Api {
         for request in requests {
             let warning = self.request_warning(person, &request);
             let checked = match self.submission(person, request) {
-                Ok(submission) => {
-                    self.check_before_proposing(person, &submission).await.inspect(|_| submissions.push(submission))
+                Ok(mut submission) => {
+                    self.prepare(person, &mut submission).await.inspect(|_| submissions.push(submission))
                 }
                 Err(refusal) => Err(refusal),
             };

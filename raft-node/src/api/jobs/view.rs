@@ -339,6 +339,7 @@ fn recorded_fields(
         top_by: record.push().map(|push| push.by.clone()).unwrap_or_default(),
         image_digest: image_pin.map(|pin| pin.digest_or_id().to_owned()).unwrap_or_default(),
         again_of: record.spec.again_of().0,
+        partitions_in_use: state.partitions_in_use(id, record).to_vec(),
         lent: record.loan().map(|loan| v1::Lent {
             cluster: loan.cluster.clone(),
             job_id: loan.guest.0,
@@ -458,7 +459,7 @@ fn cancelled_by(state: &State, job: &Job, outcome: TaskOutcome, cause: Option<En
     join_user_names(state, &users.unwrap_or_default())
 }
 
-fn attempt_view(state: &State, row: &AttemptRow) -> v1::Attempt {
+pub fn attempt_view(state: &State, row: &AttemptRow) -> v1::Attempt {
     let mut attempt = v1::Attempt {
         attempt: row.attempt,
         token: row.token.0,
@@ -485,7 +486,29 @@ fn attempt_view(state: &State, row: &AttemptRow) -> v1::Attempt {
         ..Default::default()
     };
     causes::set_verdict_cause(&mut attempt, row.verdict_cause());
+    attempt.used = node_uses(&row.consumed.parts, &attempt.nodes);
     attempt
+}
+
+fn node_uses(parts: &[PartUse], nodes: &[String]) -> Vec<v1::NodeUse> {
+    let gpu_use = |gpu: &GpuLoad| v1::GpuUse {
+        slot: gpu.slot.into(),
+        samples: gpu.samples,
+        mean_busy_pct: gpu.mean_pct.into(),
+        peak_busy_pct: gpu.peak_pct.into(),
+        peak_mem_mib: gpu.peak_mib.into(),
+    };
+    let mut parts = Vec::from_iter(parts);
+    parts.sort_by_key(|part| part.position);
+    let node_use = |part: &PartUse| v1::NodeUse {
+        node: nodes.get(part.position as usize).cloned().unwrap_or_default(),
+        cores: part.cores,
+        mem_mib: part.mem_mib,
+        cpu_ms: part.cpu_ms,
+        peak_mem_mib: part.peak_mib,
+        gpus: part.gpus.iter().map(gpu_use).collect(),
+    };
+    parts.into_iter().map(node_use).collect()
 }
 
 pub fn exit_view(exit: Exit) -> v1::Exit {

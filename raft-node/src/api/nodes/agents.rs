@@ -278,11 +278,18 @@ fn image_pin(state: &State, node: NodeId, token: Token) -> Result<Option<v1::Ima
 fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
     let job = &state.jobs.get(&id)?.value;
     let body = state.body(id)?;
-    let index = job.element().map(|element| element.index);
+    let index = job.position_seen(id).map(|element| element.index);
+    let mut env = crate::api::jobs::resource_update::variables(state, job, body);
+    let in_use = state.partitions_in_use(id, job);
+    if let Some(partition) = env.get_mut("SLURM_JOB_PARTITION")
+        && !in_use.is_empty()
+    {
+        *partition = in_use.join(",");
+    }
     Some(v1::JobBody {
         job_id: id.0,
         argv: body.argv.clone(),
-        env: crate::api::jobs::resource_update::variables(state, job, body),
+        env,
         cwd: body.cwd.clone(),
         user: crate::api::jobs::view::user_name(state, job.user),
         tenant: state.tenants.get(&job.tenant).map(|tenant| tenant.name.clone()).unwrap_or_default(),
@@ -337,7 +344,8 @@ fn inline_bodies(state: &State, machine: &CallingMachine, changes: &v1::DesiredC
 
 impl Api {
     fn present_time(&self, context: &LeaderContext) -> ArrivalContext {
-        ArrivalContext { real_ms: self.replica.real_ms(&context.leadership) }
+        let is_at_latest_level = self.replica.with_state(State::is_at_latest_level);
+        ArrivalContext { real_ms: self.replica.real_ms(&context.leadership), is_at_latest_level }
     }
 }
 

@@ -23,8 +23,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Age from which the leader's last answer is ignored.
 const STALE_VIEW_TTL: Duration = Duration::from_secs(15);
-/// A leader without a response from a majority for this long may have been replaced.
-const QUORUM_TIMEOUT_MS: u64 = 5_000;
+const REMEMBER_INTERVAL: Duration = Duration::from_secs(5);
+/// A leader without a response from a majority for this long may no longer hear the nodes either.
+const QUORUM_TIMEOUT_MS: u64 = 2_000;
 
 /// A follower's knowledge of silent nodes and planned starts.
 #[derive(Clone, Default)]
@@ -99,14 +100,32 @@ impl Api {
         present
     }
 
-    /// The nodes that the leader finds silent. Without a recent view, falls back to the removed nodes, since only
-    /// silent ones can be removed.
+    /// The nodes that the leader finds silent, or found so when this replica last had one. Only silent nodes can be removed.
     pub(crate) fn silent_nodes(&self, state: &State) -> BTreeSet<NodeId> {
-        if let Some(context) = self.board.context() {
+        if let Some(context) = self.board.context()
+            && self.touch.cut_off_since_unix_ms().is_none()
+        {
             return context.silent_nodes(state);
         }
         let known = self.silence.known();
-        if known.holds() { known.silent_nodes.clone() } else { removed_nodes(state) }
+        let mut nodes = known.silent_nodes.clone();
+        if !known.holds() {
+            nodes.extend(removed_nodes(state));
+        }
+        nodes
+    }
+
+    /// Keeps the view recent although nobody asks, so that an outage shows the last known state. Never returns.
+    pub(crate) async fn remember_silence(self) {
+        loop {
+            tokio::time::sleep(REMEMBER_INTERVAL).await;
+            self.ask_for_silence().await;
+            if let Some(context) = self.board.context()
+                && self.replica.metrics().quorum_silent_ms.unwrap_or_default() < QUORUM_TIMEOUT_MS
+            {
+                self.silence.known().silent_nodes = context.silent_nodes(&self.replica.state());
+            }
+        }
     }
 
     /// Why the leader does not fence the nodes that need it.
@@ -125,15 +144,6 @@ impl Api {
         }
         let known = self.silence.known();
         if known.holds() { known.idle.clone() } else { Vec::new() }
-    }
-
-    /// Whether this replica is a leader that a majority answers, or has lately heard from a leader.
-    pub(crate) fn is_in_touch(&self) -> bool {
-        let metrics = self.replica.metrics();
-        match self.board.context() {
-            Some(_) => metrics.quorum_silent_ms.unwrap_or_default() < QUORUM_TIMEOUT_MS,
-            None => metrics.leader.is_some() && self.silence.known().holds(),
-        }
     }
 
     /// What the leader's planner remembers of its last cycle, if this replica knows it.

@@ -3,6 +3,7 @@
 use proto::v1;
 use scheduling::Cache;
 use statemachine::record::{Instance, Service};
+use statemachine::services::{InstancePhase, ServicePhase};
 use statemachine::{JobId, State};
 
 use super::feasibility::checked_status;
@@ -11,6 +12,23 @@ use crate::api::{Api, spec};
 use crate::auth::authenticate::Person;
 
 impl Api {
+    /// The services that need somebody's attention.
+    pub(in crate::api) fn failing_services<'a>(
+        &self,
+        state: &'a State,
+    ) -> impl Iterator<Item = v1::ServiceGlance> + 'a {
+        let mut cache = Cache::with(&self.tables);
+        state.services.iter().filter_map(move |(name, service)| {
+            let (status, deployment_failed) = checked_status(state, &mut cache, service);
+            let mut phases = service.instances.iter().map(|(job, instance)| state.instance_phase(*job, instance));
+            let has_unready = phases.any(|phase| phase == InstancePhase::Unready);
+            if !deployment_failed && !has_unready && status.phase != ServicePhase::Failed {
+                return None;
+            }
+            Some(v1::ServiceGlance { name: name.clone(), reason: status.reason })
+        })
+    }
+
     /// As for a job, other users see neither the body nor the labels, and nobody sees the values of variables.
     pub(super) fn service_view(
         &self,

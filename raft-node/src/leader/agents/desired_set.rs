@@ -71,7 +71,8 @@ pub(super) fn desired_lease(
     // A guest sees the array index and attempt number that it has in its home cluster.
     let origin = job.origin();
     let at_home = origin.and_then(|origin| origin.task.as_ref()).map(|(array, index, _)| (*array, *index));
-    let (array, task_index) = job.element().map(|it| (it.array, it.index)).or(at_home).unwrap_or_default();
+    let position = job.position_seen(lease.task.job).map(|it| (it.array, it.index));
+    let (array, task_index) = at_home.or(position).unwrap_or_default();
     let stop = stop(lease, part);
     let kill = lease.killed && !stop.is_empty();
     let version = state.version_restore(lease.task.job, token);

@@ -1,11 +1,16 @@
 //! The text of a mail.
 
+use api_model::view::Efficiency;
+use proto::v1;
 use statemachine::command::{ControlJob, JobAction};
 use statemachine::jobs::mail::DueMail;
 use statemachine::jobs::view::ShownState;
-use statemachine::record::{EndCause, Exit, Job, NoteKind, TaskOutcome, TaskResult};
+use statemachine::record::{EndCause, Exit, Job, NoteKind, Task, TaskOutcome, TaskResult};
 use statemachine::text::{indexes, span, utc};
 use statemachine::{JobId, State, TaskKey};
+
+use crate::api::jobs::view::attempt_view;
+use crate::api::spec;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MailMessage {
@@ -70,15 +75,23 @@ impl MailMessage {
             ("Tasks", tasks),
             ("Attempts", task.map(|task| task.attempt.to_string())),
             ("Run time", task.map(|task| span(task.had.run_ms))),
-            ("More", Some(format!("ares show {id}"))),
         ];
+        let used = task.and_then(|task| efficiency(state, id, job, task)).map(|it| it.lines()).unwrap_or_default();
+        let used = used.iter().map(|(label, value)| (label.as_str(), Some(value.clone())));
+        let lines = lines.into_iter().chain(used).chain([("More", Some(format!("ares show {id}")))]);
         Self {
             job: id,
             to: to.to_owned(),
             subject: in_one_line(&format!("Ares {kind} {id} ({}) {what}", job.spec.name)),
-            body: lines.into_iter().filter_map(line).collect(),
+            body: lines.filter_map(line).collect(),
         }
     }
+}
+
+fn efficiency(state: &State, id: JobId, job: &Job, task: &Task) -> Option<Efficiency> {
+    let attempts = vec![attempt_view(state, task.attempts.back()?)];
+    let spec = Some(spec::shown(state, job, state.body(id)));
+    Efficiency::of(&v1::Job { spec, attempts, ..Default::default() })
 }
 
 fn line((label, value): (&str, Option<String>)) -> Option<String> {

@@ -100,7 +100,7 @@ impl OriginalJob {
 
     fn left(&self, state: &State, image: &Result<Arc<StateImage>, Status>) -> Result<Checkpoints, HistoryReadError> {
         let mut found = self.inherited.clone();
-        let own = self.job.element().map_or(0, |element| element.index);
+        let own = self.job.spec.lone_task().map_or(0, |lone| lone.index);
         found.retain(|index, _| if self.job.array().is_some() { self.has(*index) } else { *index == own });
         let mut read = 0;
         for (index, id) in self.started(own) {

@@ -109,6 +109,25 @@ impl Totals {
     }
 }
 
+/// Whether the job has an attempt that has not ended, here or at a partner.
+fn is_running(job: &Job, task: Option<&Task>) -> bool {
+    task.is_some_and(|task| matches!(task.phase, Phase::Leased { .. }))
+        || job.loan().is_some_and(|it| it.live.is_some())
+}
+
+/// The cluster's waiting jobs, as in the total of its summary.
+pub(in crate::api) fn count_waiting(state: &State) -> u64 {
+    let mut count = 0;
+    for (id, job) in state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()) {
+        if let Some((array, progress)) = job.value.array() {
+            count += u64::from(progress.left(array));
+        } else if !is_running(&job.value, state.tasks.get(&TaskKey::only(*id)).map(|task| &task.value)) {
+            count += 1;
+        }
+    }
+    count
+}
+
 /// A waiting job, or the tasks of an array that have not started.
 #[derive(Clone, Copy)]
 struct Waiting {
@@ -168,7 +187,7 @@ impl<'a> Summary<'a> {
             Some(Phase::Leased { token }) => state.leases.get(token).map(|lease| &lease.value),
             _ => None,
         };
-        if lease.is_some() || job.loan().is_some_and(|loan| loan.live.is_some()) {
+        if is_running(job, task) {
             let held = self.held_by_group(job, lease);
             self.total.add_running(job, held.values().sum());
             for (group, gpu_milli) in held {
@@ -186,7 +205,10 @@ impl<'a> Summary<'a> {
     /// The thousandths of this cluster's GPUs that a running job holds. Has at least one group.
     fn held_by_group(&self, job: &'a Job, lease: Option<&Lease>) -> BTreeMap<Group<'a>, u64> {
         let state = self.state;
-        let requested = self.by.group_of(job);
+        let requested = match lease.map(|lease| state.partitions_in_use(lease.task.job, job)) {
+            Some(in_use @ [_, ..]) if self.by == Grouping::Partition => Group::of_partitions(in_use),
+            _ => self.by.group_of(job),
+        };
         let mut held = BTreeMap::new();
         for part in lease.iter().flat_map(|lease| &lease.parts).filter(|part| part.state != PartState::Released) {
             for slot in &part.gpu_order {
