@@ -9,6 +9,7 @@ pub mod help;
 mod help_topics;
 pub mod less_common;
 mod man;
+mod open;
 pub mod short_help;
 mod simulate;
 mod version;
@@ -20,7 +21,7 @@ use client::commands::jobs::{
 };
 use client::commands::nodes::{node, topology};
 use client::commands::scheduler::{license, partition, policy, priority, reservation, rules, tenant};
-use client::commands::status::{history, open, queue, report, top};
+use client::commands::status::{history, queue, report, top};
 use client::commands::{bench, federation, services, site, verify};
 use client::exit::{Failure, Outcome};
 use client::global::Global;

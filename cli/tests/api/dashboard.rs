@@ -24,7 +24,7 @@ trait Page {
 impl Page for Response {
     fn cookie(&self) -> String {
         let line = self.header("set-cookie");
-        assert!(line.contains("; HttpOnly; SameSite=Strict"), "{line}");
+        assert!(line.contains("; HttpOnly; SameSite=Lax"), "{line}");
         format!("Cookie: {}", line.split(';').next().unwrap_or_default())
     }
 

@@ -16,6 +16,7 @@ pub mod process_environment;
 mod project;
 mod readiness;
 mod removal;
+mod reruns;
 mod results;
 mod retention;
 mod scripts;

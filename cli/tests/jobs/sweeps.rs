@@ -136,10 +136,10 @@ fn every_reader_of_a_sweep_gets_the_reruns_of_its_failed_tasks() {
         assert_eq!(cluster.ares(&["logs", &reader]).ok().out, "0-0 1-1 2-2\n");
     }
 
-    // An array that repeats a success is a new experiment.
+    // A job that repeats a success is a new experiment.
     let longer = rerun(&[&format!("{third}_2")]);
     cluster.ares(&["wait", &longer]).ok();
-    assert_eq!([sorted("tune"), sorted(&first)], [json!([format!("{longer}_2")]), best_first]);
+    assert_eq!((cluster.json(&["show", "tune"])["id"].to_string(), sorted(&first)), (longer, best_first));
 }
 
 #[test]

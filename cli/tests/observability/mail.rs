@@ -44,6 +44,7 @@ fn the_leader_sends_each_mail_once_through_the_mail_program() {
     for (subject, to, text) in [
         (format!("job {failing} ({name}) began"), "ada@example.org", "Began"),
         (format!("job {failing} ({name}) ended: FAILED"), "ada@example.org", "exit code 3\nAttempts  2"),
+        (format!("job {failing} ({name}) ended: FAILED"), "ada@example.org", "\nNode      cores: "),
         (format!("job {last} (last) ended: CANCELLED"), USER, "~wrong data"),
         (format!("array {} (sweep.sh) ended: SUCCEEDED", batch.out.trim()), USER, "3 SUCCEEDED"),
     ] {

@@ -27,14 +27,46 @@ fn slurm(cluster: &Cluster, words: &[&str]) -> Ran {
 
 /// Sets a simulated GPU's utilization to 40 %.
 fn load(cluster: &Cluster, gpu: u64, mib: u64) {
+    set_load(cluster, gpu, 40, mib);
+}
+
+fn set_load(cluster: &Cluster, gpu: u64, busy: u32, mib: u64) {
     let mut socket = UnixStream::connect(cluster.path("gpus/sim.sock")).expect("the machine listens");
-    let load = json!({ "do": "load", "gpu": gpu, "busy": 40, "mib": mib });
+    let load = json!({ "do": "load", "gpu": gpu, "busy": busy, "mib": mib });
     socket.write_all(format!("{load}\n").as_bytes()).expect("sent");
     assert_eq!(BufReader::new(socket).lines().next().expect("an answer").expect("a text"), "ok");
 }
 
 fn usage(cluster: &Cluster, job: &str) -> Value {
     cluster.json(&["show", job])["usage"][0].clone()
+}
+
+#[test]
+fn each_gpu_keeps_its_load_and_unused_ones_are_named() {
+    let cluster = Cluster::with_gpu_node();
+    let loads = [90, 88, 0, 2, 70, 70, 70, 70];
+    (0..).zip(loads).for_each(|(gpu, busy)| set_load(&cluster, gpu, busy, 0));
+    let (job, release) = cluster.submit_gated(&["--gpus", "8"], "true");
+    // A shorter job gets no advice on its load.
+    cluster.until("its page plots CPU and memory", |cluster| {
+        let page = ask(cluster, &format!("GET /jobs/{job}"), "", 200);
+        page.contains("<b>CPU</b>") && cluster.json(&["show", &job])["run_ms"].as_u64() > Some(25_000)
+    });
+    release();
+    cluster.until_state(&job, "SUCCEEDED");
+
+    let efficiency = &cluster.json(&["show", &job])["efficiency"];
+    assert_eq!(*efficiency, get(&cluster, &format!("/v1/jobs/{job}"))["efficiency"]);
+    let node = &efficiency["nodes"][0];
+    assert!(node["node"] == "gpus" && node["peak_mem_mib"].as_u64() > Some(0), "{node}");
+    for gpu in node["gpus"].as_array().expect("a list") {
+        assert_eq!(gpu["busy_pct"], loads[gpu["slot"].as_u64().expect("a slot") as usize]);
+    }
+    let advice = efficiency["advice"].as_str().expect("advice");
+    assert!(advice.starts_with("2 of 8 "), "{advice}");
+    cluster.ares(&["show", &job]).ok().shows(&[advice, "88 %"]);
+    slurm(&cluster, &["seff", &job]).ok().shows(&[advice, "88 %"]);
+    assert!(ask(&cluster, &format!("GET /jobs/{job}"), "", 200).contains(advice));
 }
 
 #[test]

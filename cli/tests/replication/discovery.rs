@@ -57,7 +57,7 @@ fn a_client_rejects_a_different_cluster_at_the_same_address() {
     let mut cluster = Cluster::start();
     let client = proto::Client::new(cluster.servers.clone(), proto::Identity::default());
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let job = || runtime.block_on(client.get_job(proto::v1::GetJobRequest { job_id: 1, ..Default::default() }));
+    let job = || runtime.block_on(client.get_job(proto::v1::GetJobRequest::of(1)));
     assert_eq!(cluster.submit(&["--hold"], "true"), "1");
     job().expect("its own job");
     cluster.install_anew(0);

@@ -284,7 +284,7 @@ fn guests_run_as(user: &str) {
         let identity = proto::Identity::default().trusting(Some(tls)).holding(&oscar);
         let client = proto::Client::new(munich.servers.clone(), identity);
         let job_id = job["id"].as_u64().expect("an id");
-        let mut updates = client.watch_job(proto::v1::WatchJobRequest { job_id, output: true }).await.expect("a watch");
+        let mut updates = client.watch_job(proto::v1::WatchJobRequest::of(job_id, true)).await.expect("a watch");
         let permit = updates.message().await.expect("an update").expect("the job").permit;
         let address = proto::abroad::address(job_id, 0);
         let mut relay = proto::v1::agent_logs_client::AgentLogsClient::new(

@@ -161,6 +161,22 @@ fn a_partition_sets_the_default_and_maximum_time_limit_of_its_jobs() {
 }
 
 #[test]
+fn a_job_with_several_partitions_reports_the_one_in_which_it_runs() {
+    let site = Site::new();
+    site.cluster.ares(&["partition", "set", "far", "--constraint", "nowhere"]).ok();
+    site.cluster.ares(&["partition", "set", "near", "--constraint", "rack!=r9"]).ok();
+    let job = site.batch(&["--hold", "-p", "far,near", "-o", "out", "--wrap", "echo $SLURM_JOB_PARTITION"]);
+    assert_eq!(site.out(&["squeue", "-h", "-j", &job, "-o", "%P"]), "far,near");
+    site.cluster.ares(&["release", &job]).ok();
+    site.cluster.until_state(&job, "SUCCEEDED");
+    assert_eq!(read(&site.here, "out").trim(), "near");
+    // The job's record holds it, whatever becomes of the partition.
+    site.cluster.ares(&["partition", "set", "near", "--constraint", "nowhere"]).ok();
+    assert_eq!(site.recorded(&job, "Partition"), "near");
+    assert_eq!(site.out(&["sacct", "-nXP", "-r", "far", "-o", "JobID"]), "");
+}
+
+#[test]
 fn slurm_commands_give_the_output_that_workflow_tools_rely_on() {
     let mut site = Site::new();
     submissions(&site);

@@ -1,7 +1,7 @@
 //! Arrays: `--array 0-99%8`, and their tasks as they are shown.
 
 use api_model::tasks;
-pub use api_model::tasks::{intersection, join, nth_of, unstarted, without};
+pub use api_model::tasks::{difference, intersection, join, nth_of, unstarted, without};
 pub use api_model::view::array_summary as summary;
 use proto::v1;
 pub use vocabulary::array::MAX_RANGES;
@@ -95,11 +95,6 @@ fn read_syntax(text: &str, most: usize) -> Result<v1::Array, String> {
     Ok(v1::Array { ranges, throttle })
 }
 
-/// [`without`] for several ranges.
-pub fn all_without(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
-    ranges.iter().flat_map(|range| without(*range, others)).collect()
-}
-
 /// `0-9,12`, as [`read`] takes it.
 pub fn all_indexes(ranges: &[v1::IndexRange]) -> String {
     let one = |range: &v1::IndexRange| match range.first == range.last {
@@ -148,7 +143,7 @@ pub fn label(job: &v1::Job) -> String {
 
 /// The indexes of an array that have not started, and are not held one by one.
 pub fn unheld(job: &v1::Job) -> Vec<v1::IndexRange> {
-    all_without(&unstarted(job), &job.held_indexes)
+    difference(&unstarted(job), &job.held_indexes)
 }
 
 /// The tasks of an array that were cancelled, each by itself or with the array, before they started.

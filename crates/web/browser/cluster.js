@@ -28,13 +28,34 @@ export class Cluster {
   /** @type {NodeJS.ProcessEnv} */
   env = { PATH: process.env.PATH, USER: "ann", XDG_CONFIG_HOME: this.dir, XDG_CACHE_HOME: this.dir, ARES_TIMEOUT: "120" };
 
+  /** By their addresses. @type {Map<string, import("node:child_process").ChildProcess>} */
+  replicas = new Map();
+
   /** @param {string[]} flags */
   async found(...flags) {
-    const [dir, any] = [join(this.dir, "replica"), "127.0.0.1:0"];
-    this.start(ARES, "server", "--bootstrap", "--dir", dir, "--listen", any, "--peer-listen", any, ...flags);
-    await until("the replica is up", () => existsSync(join(dir, "env")));
-    for (const [, name, value] of readFileSync(join(dir, "env"), "utf8").matchAll(/^export (\w+)=(.*)$/gm)) this.env[name] = value;
+    Object.assign(this.env, await this.replica("--bootstrap", ...flags));
     return `http://${this.env.ARES_SERVER}`;
+  }
+
+  /** Adds two replicas to the first. */
+  async grow() {
+    for (const voters of [2, 3]) {
+      await this.replica("--join", String(this.env.ARES_SERVER));
+      const hasJoined = async () => (await this.json("cluster", "members")).filter((/** @type {any} */ it) => it.voter).length === voters;
+      await until("it votes", hasJoined);
+    }
+    this.env.ARES_SERVER = [...this.replicas.keys()].join();
+  }
+
+  /** Returns the variables that lead to it. @param {string[]} flags */
+  async replica(...flags) {
+    const dir = join(this.dir, `replica${this.replicas.size}`);
+    const child = this.start(ARES, "server", "--dir", dir, "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", ...flags);
+    await until("the replica is up", () => existsSync(join(dir, "env")));
+    const lines = [...readFileSync(join(dir, "env"), "utf8").matchAll(/^export (\w+)=(.*)$/gm)];
+    const variables = Object.fromEntries(lines.map(([, name, value]) => [name, value]));
+    this.replicas.set(variables.ARES_SERVER.split(",").find((it) => !this.replicas.has(it)) ?? "", child);
+    return variables;
   }
 
   /** @param {string} program @param {string[]} args */
@@ -51,10 +72,10 @@ export class Cluster {
     throw new Error(`${program} has ended: ${readFileSync(join(this.dir, "log"), "utf8").slice(-2000)}`);
   }
 
-  /** @param {string} name @param {string} gpus */
-  agent(name, gpus) {
-    const flags = ["--name", name, "--gpus", gpus, "--allow-root-jobs", "--containers", "off"];
-    this.start(ARES, "agent", "--dir", join(this.dir, name), ...flags);
+  /** @param {string} name @param {string} gpus @param {string[]} more */
+  agent(name, gpus, ...more) {
+    const flags = ["--name", name, "--gpus", gpus, "--allow-root-jobs", "--containers", "off", ...more];
+    return this.start(ARES, "agent", "--dir", join(this.dir, name), ...flags);
   }
 
   /** Sets the load of a simulated node's eight GPUs. @param {string} name @param {number} busy @param {number} mib */
@@ -72,6 +93,14 @@ export class Cluster {
   async ares(...args) {
     return (await promisify(execFile)(ARES, args, { env: this.env, cwd: this.dir })).stdout.trim();
   }
+
+  /** @param {string} user @param {string[]} args */
+  async aresAs(user, ...args) {
+    return (await promisify(execFile)(ARES, args, { env: { ...this.env, USER: user }, cwd: this.dir })).stdout.trim();
+  }
+
+  /** @param {string} job @param {string} state */
+  untilState = (job, state) => until(`job ${job} is ${state}`, async () => (await this.json("show", job)).state === state);
 
   /** @param {string[]} args */
   json = async (...args) => JSON.parse(await this.ares("-o", "json", ...args));

@@ -3,89 +3,12 @@
 import assert from "node:assert/strict";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { after, test } from "node:test";
+import { test } from "node:test";
 
-import axe from "axe-core";
-import puppeteer from "puppeteer-core";
-
-import { Cluster, SOON, until } from "./cluster.js";
-
-/** @typedef {import("puppeteer-core").Page} Page */
+import { browser, enter, follow, judge, tabTo, tells, text, visitor } from "./browser.js";
+import { Cluster, until } from "./cluster.js";
 
 const HOSTILE = "<img src=x onerror=alert(1)>";
-const DESK = { width: 1280, height: 900 };
-const PHONE = { width: 360, height: 740 };
-const LOOKS = /** @type {const} */ ([["light", DESK], ["dark", PHONE]]);
-
-const browser = await puppeteer.launch({
-  executablePath: process.env.CHROMIUM,
-  timeout: SOON,
-  protocolTimeout: SOON,
-  // No name resolves, as without the internet. Root has no sandbox.
-  args: ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server", ...(process.getuid?.() ? [] : ["--no-sandbox"])],
-});
-after(() => browser.close());
-
-/** A page of a new browser. Errors of its script, breaches of its policy and requests to other sites fail the test.
- * @param {import("node:test").TestContext} t */
-async function visitor(t) {
-  const context = await browser.createBrowserContext();
-  const page = await context.newPage();
-  /** @type {string[]} */
-  const faults = [];
-  page.setDefaultTimeout(SOON);
-  page.on("pageerror", (error) => faults.push(String(error)));
-  page.on("dialog", (dialog) => faults.push("a dialog") && dialog.dismiss());
-  page.on("console", (line) => line.text().includes("Content Security Policy") && faults.push(line.text()));
-  page.on("request", (request) => /^(https?:\/\/127\.0\.0\.1:|data:)/.test(request.url()) || faults.push(request.url()));
-  await page.setViewport(DESK);
-  t.after(() => assert.deepEqual(faults, []));
-  return page;
-}
-
-/** @param {Page} page @param {string} selector */
-const text = (page, selector) => page.$eval(selector, (found) => found.textContent ?? "").catch(() => "");
-/** @param {Page} page @param {string} selector @param {RegExp} wanted */
-const tells = (page, selector, wanted) => until(`${selector} has ${wanted}`, async () => wanted.test(await text(page, selector)));
-
-/** Presses Tab until the focus is on this text. @param {Page} page @param {string} wanted */
-async function tabTo(page, wanted) {
-  for (let presses = 0; presses < 60; presses++) {
-    await page.keyboard.press("Tab");
-    if (await page.evaluate((wanted) => document.activeElement?.textContent?.startsWith(wanted), wanted)) return;
-  }
-  assert.fail(`Tab does not reach ${wanted}`);
-}
-
-/** @param {Page} page */
-const enter = (page) => Promise.all([page.waitForNavigation(), page.keyboard.press("Enter")]);
-
-/** @param {Page} page @param {string} selector */
-const follow = (page, selector) => Promise.all([page.waitForNavigation(), page.click(selector)]);
-
-/** In light at a desk and in the dark on a phone: the page fits, and axe finds nothing, also in its tables.
- * @param {Page} page @param {string} address @param {string} name */
-async function judge(page, address, name) {
-  await page.goto(address);
-  await page.evaluate(axe.source);
-  // What axe looks at must hold still.
-  await page.evaluate(() => document.getElementById("pause")?.click());
-  if (await page.$("#log")) await tells(page, "#log", /./);
-  for (const [scheme, viewport] of LOOKS) {
-    await page.emulateMediaFeatures([{ name: "prefers-color-scheme", value: scheme }]);
-    await page.setViewport(viewport);
-    const dir = process.env.ARES_SCREENSHOTS;
-    if (dir) await page.screenshot({ path: `${join(dir, `${name}-${scheme}`)}.png`, fullPage: true });
-    const open = (/** @type {boolean} */ open) => page.$$eval("details", (all, open) => all.forEach((one) => (one.open = open)), open);
-    await open(scheme === "dark");
-    assert.ok((await page.evaluate(() => document.documentElement.scrollWidth)) <= viewport.width, `${name} is wider than ${viewport.width}`);
-    const { violations } = /** @type {axe.AxeResults} */ (await page.evaluate("axe.run({ preload: false, resultTypes: ['violations'] })"));
-    const found = violations.map(({ id, nodes }) => `${id}: ${nodes[0].html.slice(0, 200)} ${nodes[0].failureSummary}`);
-    assert.deepEqual(found, [], `${name}, ${scheme}`);
-    await open(false);
-  }
-  await page.setViewport(DESK);
-}
 
 test("a small cluster", async (t) => {
   const cluster = new Cluster();
@@ -129,8 +52,8 @@ test("a small cluster", async (t) => {
 
   await t.test("a running job has a plot for each GPU, and an elapsed time", async () => {
     await page.goto(`${at}/jobs/${runs}`);
-    await tells(page, "#gpus", /Mean load 80 %Peak memory 2 GiB/);
-    assert.deepEqual(await page.$$eval("path.load", (all) => all.map((area) => area.getBBox().height)), Array(6).fill(80));
+    await tells(page, "#gpus", /CPU.*Mean load 80 %Peak memory 2 GiB/s);
+    assert.deepEqual(await page.$$eval("path.load", (all) => all.slice(1).map((area) => area.getBBox().height)), Array(6).fill(80));
     await page.goto(`${at}/queue?node=dgx`);
     await tells(page, ".jobs", /\d+ (s|min) elapsed/);
   });
@@ -174,7 +97,7 @@ print(json.dumps({"loss": loss, "steps": 200}))`;
 
   await t.test("the front page has my jobs, and keeps a failure's error when it refreshes", async () => {
     await page.goto(at);
-    await follow(page, "#mine a");
+    await follow(page, "#account a");
     await page.type("[name=user]", "ann");
     await enter(page);
     await tells(page, "#mine", /train.*needs 4.*tune.*ZeroDivisionError.*prepare.*ended.*ValueError: bad shard/s);
@@ -205,8 +128,9 @@ print(json.dumps({"loss": loss, "steps": 200}))`;
     await page.goto(`${at}/jobs/${sweep}`);
     await page.click(".confirm summary");
     await follow(page, ".confirm[open] button");
-    assert.equal(page.url(), `${at}/jobs/${(await cluster.json("show", "tune")).id}`);
-    await tells(page, "#tasks tbody", /^\d+_5321failed.*ZeroDivisionError/);
+    assert.equal(page.url(), `${at}/jobs/${sweep}`);
+    const [rerun] = (await cluster.json("show", "tune")).array.reruns;
+    await tells(page, "#tasks tbody", new RegExp(`${rerun}_5321failed.*ZeroDivisionError`));
   });
 
   await t.test("each page fits, and axe finds nothing", async () => {

@@ -168,6 +168,10 @@ mod tests {
     }
 
     impl Host for Replica {
+        fn client(&self) -> Option<proto::Client> {
+            None
+        }
+
         fn address(&self) -> String {
             "gpu-1.lan:7401".to_owned()
         }

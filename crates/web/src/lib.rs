@@ -7,8 +7,8 @@
 #![forbid(unsafe_code)]
 
 mod api;
-pub mod dashboard;
-pub mod diagnosis;
+mod dashboard;
+mod evidence;
 mod extract;
 mod guard;
 pub mod local;
@@ -21,7 +21,6 @@ mod service;
 mod site;
 mod sse;
 mod state;
-pub mod task_table;
 pub mod theme;
 mod validation;
 

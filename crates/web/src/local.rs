@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use maud::html;
 use proto::client::Transport;
 use proto::server::{self, AccountDenied, Port};
+use proto::v1::cluster_client::ClusterClient;
 use proto::v1::tenants_client::TenantsClient;
 use proto::{Client, Secret, error, reason, v1};
 use tokio::net::TcpListener;
@@ -27,7 +28,7 @@ use tower::{ServiceExt, service_fn};
 use trust::socket_owner::Owner;
 use trust::{AllowedAccounts, PeerInfo};
 
-use crate::dashboard::layout::{self, Page, Tab, View};
+use crate::dashboard::layout::{self, Frame, Page, Tab, View};
 use crate::dashboard::login::{COOKIE_ATTRIBUTES, cookie, is_meant};
 use crate::dashboard::query::{self, Query, address};
 use crate::dashboard::{Route, refusal};
@@ -40,6 +41,7 @@ use crate::state::{Host, locked};
 const LOGIN_PATH: &str = "/enter";
 /// Age up to which the addresses of agents are reused.
 const AGENT_ADDRESS_TTL: Duration = Duration::from_secs(10);
+const AGENT_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for the last page and its style sheet to reach the browser.
 const SIGN_OUT_DELAY: Duration = Duration::from_secs(1);
@@ -118,7 +120,7 @@ impl LocalDashboard {
     async fn respond(self: Arc<Self>, app: App, request: Request<Body>) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
         if let Err(status) = guard::check_site(&*self, &Site::default(), &parts) {
-            return refusal(&status.into()).map(Body::new);
+            return refusal(&status.into(), &Frame::default()).map(Body::new);
         }
         // Other users of this machine may see the link, or be sent the cookie. Under WSL, a browser on Windows has no socket here.
         let is_own = matches!(server::admit(&mut parts.extensions), Ok(()) | Err(AccountDenied(Owner::Unknown)));
@@ -132,7 +134,9 @@ impl LocalDashboard {
         if Route::of(&parts.method, parts.uri.path()) == Some(Route::SignOut) {
             self.signed_out.notify_one();
             let main = html! { h1 { "Signed out" } p.lead { "Run " code { "ares open" } " to sign in again." } };
-            return Page::of(&View::still("Signed out", Tab::None, main)).answer(&HeaderMap::new()).map(Body::new);
+            return Page::of(View::still("Signed out", Tab::None, main))
+                .send(&Frame::default(), StatusCode::OK)
+                .map(Body::new);
         }
         // Drop the browser's credentials: only the user's login applies.
         for shown in [COOKIE.as_str(), AUTHORIZATION.as_str(), proto::client::USER] {
@@ -169,11 +173,10 @@ impl LocalDashboard {
                 h1 { "Sign in" }
                 p.lead { "A link from " code { "ares open" } " works only once. Run the command again for a new link." }
             };
-            return Page::of(&View::still("Sign in", Tab::None, main)).refusal(StatusCode::UNAUTHORIZED);
+            return Page::of(View::still("Sign in", Tab::None, main)).send(&Frame::default(), StatusCode::UNAUTHORIZED);
         }
-        // No redirection: after a link on another site's page the browser would follow it without the cookie.
         let main = html! { h1 { "Signed in" } p { a href=(self.first) { "Continue" } } };
-        let mut answer = Page::of(&View::still("Signed in", Tab::None, main)).answer(&HeaderMap::new());
+        let mut answer = Page::of(View::still("Signed in", Tab::None, main)).send(&Frame::default(), StatusCode::OK);
         let cookie = format!("{}={}; {COOKIE_ATTRIBUTES}", self.cookie_name(), self.session.expose());
         for (name, value) in [(SET_COOKIE, cookie), (REFRESH, format!("0; url={}", self.first))] {
             answer.headers_mut().extend(HeaderValue::from_str(&value).ok().map(|value| (name, value)));
@@ -187,8 +190,13 @@ impl LocalDashboard {
             return;
         }
         let request = v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), ..Default::default() };
-        // The route's own calls report an unreachable cluster.
-        let Ok(reply) = self.client.list_nodes(request).await else { return };
+        // Any replica knows the addresses, also without a leader. The route's own calls report an unreachable cluster.
+        let list = self.client.read_call(|transport| {
+            let request = request.clone();
+            let mut cluster = ClusterClient::new(transport).max_decoding_message_size(proto::client::MAX_MESSAGE);
+            async move { cluster.list_nodes(request).await }
+        });
+        let Ok(Ok(reply)) = tokio::time::timeout(AGENT_LIST_TIMEOUT, list).await else { return };
         let addresses = reply.nodes.into_iter().map(|node| (node.name, node.address)).collect();
         *locked(&self.agents) = Agents { addresses, fetched_at: Some(Instant::now()) };
     }
@@ -237,6 +245,10 @@ impl Host for LocalDashboard {
 
     fn agent(&self, node: &str) -> Option<Transport> {
         self.client.transport_to_agent(locked(&self.agents).addresses.get(node)?).ok()
+    }
+
+    fn client(&self) -> Option<Client> {
+        Some(self.client.clone())
     }
 
     fn has_own_session(&self) -> bool {

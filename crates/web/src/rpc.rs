@@ -38,6 +38,7 @@ type AnyResponse = Box<dyn std::any::Any + Send>;
 
 /// How long a request goes on while no leader answers: longer than an election.
 const CALL_TIMEOUT_MS: u64 = 10_000;
+const SHORT_TIMEOUT_MS: u64 = 2_000;
 /// How long one attempt may take.
 const ATTEMPT_TIMEOUT_MS: u64 = 5_000;
 
@@ -61,6 +62,9 @@ pub(crate) struct RpcClient {
     headers: HeaderMap,
     /// Whether reads are forwarded to the leader too.
     forwards_reads: bool,
+    /// Whether no call is forwarded to the leader.
+    stays_local: bool,
+    call_timeout_ms: u64,
 }
 
 impl RpcClient {
@@ -71,7 +75,24 @@ impl RpcClient {
                 let value = headers.get(&name)?.clone();
                 Some((name, value))
             });
-        Self { services, met, headers: credentials.collect(), forwards_reads: false }
+        Self {
+            services,
+            met,
+            headers: credentials.collect(),
+            forwards_reads: false,
+            stays_local: false,
+            call_timeout_ms: CALL_TIMEOUT_MS,
+        }
+    }
+
+    /// The same transport for calls that have a fallback, and so do not wait for an election.
+    pub(crate) fn impatient(self) -> Self {
+        Self { call_timeout_ms: SHORT_TIMEOUT_MS, ..self }
+    }
+
+    /// The same transport for stale reads that this replica answers itself, although the leader knows more.
+    pub(crate) fn local(self) -> Self {
+        Self { stays_local: true, ..self }
     }
 
     /// The same transport with this `Authorization` header in place of the request's.
@@ -178,7 +199,13 @@ impl RpcClient {
     ) -> Result<AnyResponse, (Status, bool)> {
         let (began, mut rpc) = (Instant::now(), self.clone());
         // This replica finds the leader by itself, so there is one address to ask.
-        let mut retry = Retry::new(vec!["here".to_owned()], None, 0, CALL_TIMEOUT_MS, ATTEMPT_TIMEOUT_MS);
+        let mut retry = Retry::new(
+            vec!["here".to_owned()],
+            None,
+            0,
+            self.call_timeout_ms,
+            ATTEMPT_TIMEOUT_MS.min(self.call_timeout_ms),
+        );
         let (mut event, mut last, mut may_count) = (Event::Ready, Status::unavailable("the request timed out"), false);
         loop {
             event = match retry.step(event, began.elapsed().as_millis() as u64) {
@@ -233,7 +260,7 @@ impl Service<Request<Body>> for RpcClient {
         let is_for_leader = Rpc::at(request.uri().path()).is_some_and(|rpc| !rpc.is_read());
         let headers = request.headers_mut();
         headers.extend(self.headers.clone());
-        if is_for_leader || self.forwards_reads {
+        if (is_for_leader || self.forwards_reads) && !self.stays_local {
             headers.insert(PASS_ON, HeaderValue::from_static("1"));
         }
         if let Some(met) = &self.met {

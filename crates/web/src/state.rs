@@ -34,6 +34,9 @@ pub trait Host: Send + Sync + 'static {
     /// A connection to the agent of this machine, made when it is first used; `None` if there is no such machine.
     fn agent(&self, node: &str) -> Option<Transport>;
 
+    /// A client of the cluster, for the calls that need no login.
+    fn client(&self) -> Option<proto::Client>;
+
     /// The authenticated user; `None` in an open cluster or without valid credentials.
     fn name_of(&self, met: Option<&PeerInfo>, headers: &HeaderMap) -> Option<String>;
 

@@ -197,7 +197,7 @@ impl Forwards {
         let forwarder = Forwarder { follower, job_id, rank, attempt: RefCell::default() };
         let follows_job = self.ports.iter().any(|port| !port.mapping.listens(Location::ThisHost));
         let location = &watch::Sender::new(self.location);
-        let locating = seen_until_ended(follower, job_id, false, |job| {
+        let locating = seen_until_ended(follower, v1::WatchJobRequest::of(job_id, false), |job| {
             location.send_replace(Location::of(job, rank));
         });
         let unfinished = &watch::Sender::new(());

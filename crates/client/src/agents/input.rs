@@ -157,7 +157,7 @@ async fn feed(client: &Client, job_id: u64, input: Input) {
     let mut last = 0;
     let mut sending: Option<SendTask> = None;
     loop {
-        let mut updates = client.watch_job(v1::WatchJobRequest { job_id, output: true }).await.ok();
+        let mut updates = client.watch_job(v1::WatchJobRequest::of(job_id, true)).await.ok();
         while let Some(updates) = &mut updates
             && let Some(Ok(job)) = updates.next().await
         {

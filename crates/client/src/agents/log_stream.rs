@@ -140,7 +140,7 @@ pub async fn fetch_job(follower: &Follower, job_id: u64) -> Result<v1::Job, Fail
 
 /// Whether the attempt is the job's newest and still runs.
 pub async fn is_live(follower: &Follower, job_id: u64, source: &Source) -> bool {
-    let look = async |client: Client| client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await;
+    let look = async |client: Client| client.get_job(v1::GetJobRequest::of(job_id)).await;
     follower.call(job_id, look).await.is_ok_and(|job| job.token == source.token)
 }
 

@@ -56,7 +56,7 @@ pub async fn each_attempt(
     let mut last_over = 0;
     let task = which.task.map(|task| format!("{task}: ")).unwrap_or_default();
     loop {
-        let watch = async |client: Client| client.watch_job(v1::WatchJobRequest { job_id, output: true }).await;
+        let watch = async |client: Client| client.watch_job(v1::WatchJobRequest::of(job_id, true)).await;
         let mut updates = follower.call(job_id, watch).await.map_err(|error| known(error, job_id))?;
         while let Some(Ok(job)) = updates.next().await {
             check_rank(&job, which.rank)?;
@@ -157,7 +157,7 @@ async fn report_image_pull(follower: &Follower, job: &v1::Job, which: OutputSele
     }
     let job_id = job.id;
     loop {
-        let look = async |client: Client| client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await;
+        let look = async |client: Client| client.get_job(v1::GetJobRequest::of(job_id)).await;
         let Ok(now) = follower.call(job_id, look).await else { return };
         if now.token != job.token || now.started_clock_ms != 0 {
             return;

@@ -122,6 +122,6 @@ pub async fn own_permit(client: &Client, job: &v1::Job) -> Option<v1::Permit> {
     if !client.is_encrypted() || shown_user(client).await.ok()? != job.user {
         return None;
     }
-    let mut updates = client.watch_job(v1::WatchJobRequest { job_id: job.id, output: true }).await.ok()?;
+    let mut updates = client.watch_job(v1::WatchJobRequest::of(job.id, true)).await.ok()?;
     updates.message().await.ok()??.permit
 }

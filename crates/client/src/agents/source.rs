@@ -60,7 +60,7 @@ pub struct Source {
 /// The job as it is now, with a permit for its output.
 pub async fn readable(client: &Client, job_id: u64) -> Result<v1::Job, Error> {
     loop {
-        let mut updates = client.watch_job(v1::WatchJobRequest { job_id, output: true }).await?;
+        let mut updates = client.watch_job(v1::WatchJobRequest::of(job_id, true)).await?;
         if let Ok(Some(job)) = updates.message().await {
             return Ok(job);
         }

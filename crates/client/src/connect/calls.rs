@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use proto::{Client, Error, Patience, v1};
+use proto::{Client, Error, v1};
+pub use reports::replicas::status_of;
 use vocabulary::JobState;
 
-use super::answer_of;
 use crate::exit::{Failure, NOT_FOUND};
 
 /// How long each replica has to answer, enough for a satellite link.
@@ -26,14 +26,32 @@ pub fn known(error: Error, job_id: u64) -> Failure {
     error.into()
 }
 
-/// An array's tasks with one of these outcomes, up to the size of one response.
+/// The tasks of an array's sweep with one of these outcomes, up to the size of one response.
 pub async fn tasks_that_ended(
     client: &Client,
     array: u64,
     outcomes: &[JobState<'_>],
 ) -> Result<Vec<v1::IndexRange>, Failure> {
+    list_tasks(client, array, outcomes, true).await
+}
+
+/// Like [`tasks_that_ended`], whatever their reruns have done.
+pub async fn own_tasks_that_ended(
+    client: &Client,
+    array: u64,
+    outcomes: &[JobState<'_>],
+) -> Result<Vec<v1::IndexRange>, Failure> {
+    list_tasks(client, array, outcomes, false).await
+}
+
+async fn list_tasks(
+    client: &Client,
+    array: u64,
+    outcomes: &[JobState<'_>],
+    with_reruns: bool,
+) -> Result<Vec<v1::IndexRange>, Failure> {
     let outcomes = JobState::names(outcomes);
-    let request = v1::ListTasksRequest { array_job_id: array, read: read_mode(false), outcomes };
+    let request = v1::ListTasksRequest { array_job_id: array, read: read_mode(false), outcomes, with_reruns };
     Ok(client.list_tasks(request).await.map_err(|error| known(error, array))?.ranges)
 }
 
@@ -79,17 +97,6 @@ pub async fn leader_status(client: &Client) -> Result<v1::StatusReply, Error> {
     }
     // A leader that hangs must not hold up the command.
     Ok(status_of(STATUS_TIMEOUT, client, &any.leader_addr).await.unwrap_or(any))
-}
-
-/// Fetches one replica's own status.
-pub async fn status_of(timeout: Duration, client: &Client, address: &str) -> Result<v1::StatusReply, Error> {
-    let client = client.with_patience(Patience { call: timeout, attempt: timeout });
-    let transport = client.transport(address)?;
-    let call = async {
-        let answer = v1::cluster_client::ClusterClient::new(transport).status(v1::StatusRequest {}).await;
-        answer.inspect(|answer| client.note_ca(address, answer.metadata()))
-    };
-    answer_of(address, timeout, call).await
 }
 
 /// How far the cluster's clock is ahead of this machine's, for a time relative to now; else 0.

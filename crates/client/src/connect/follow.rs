@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use proto::{Client, Error, Patience, reason, v1};
 use tokio_stream::StreamExt;
 
-use super::calls::{known, read_mode};
+use super::calls::known;
 use super::numeric_variable;
 use crate::exit::Failure;
 use crate::global::Global;
@@ -85,7 +85,7 @@ pub async fn adopted_job(client: &Client, job_id: u64) -> Result<v1::Job, Error>
     let own_token = numeric_variable("ARES_LEASE").filter(|_| numeric_variable("ARES_JOB_ID") == Some(job_id));
     let began = Instant::now();
     loop {
-        let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
+        let job = client.get_job(v1::GetJobRequest::of(job_id)).await?;
         if own_token.is_none_or(|token| knows_attempt(&job, token)) || began.elapsed() >= client.patience.call {
             return Ok(job);
         }
@@ -100,18 +100,18 @@ fn knows_attempt(job: &v1::Job, token: u64) -> bool {
 
 /// Follows the job through leader changes until it has ended. `output`: the caller will read its output.
 pub async fn until_ended(follower: &Follower, job_id: u64, output: bool) -> Result<v1::Job, Failure> {
-    seen_until_ended(follower, job_id, output, |_| {}).await
+    seen_until_ended(follower, v1::WatchJobRequest::of(job_id, output), |_| {}).await
 }
 
 /// The same; `see` gets the job after each change before its end.
 pub async fn seen_until_ended(
     follower: &Follower,
-    job_id: u64,
-    output: bool,
+    request: v1::WatchJobRequest,
     mut see: impl FnMut(&v1::Job),
 ) -> Result<v1::Job, Failure> {
+    let job_id = request.job_id;
     loop {
-        let watch = async |client: Client| client.watch_job(v1::WatchJobRequest { job_id, output }).await;
+        let watch = async |client: Client| client.watch_job(request).await;
         let mut stream = follower.call(job_id, watch).await.map_err(|error| known(error, job_id))?;
         while let Some(Ok(job)) = stream.next().await {
             if job.result.is_some() {

@@ -22,6 +22,8 @@ use job_runtime::variables::{INITIAL_USER, OWNER};
 use proto::{Client, Identity, Patience, Secret, names, v1};
 use trust::{AccessToken, Ca, Tls};
 
+pub use reports::replicas::answer_of;
+
 use crate::exit::{FAILURE, Failure};
 use crate::global::Global;
 use crate::settings::{self, Key, Settings};
@@ -270,19 +272,6 @@ pub fn cluster_id(global: &Global) -> Result<&str, Failure> {
     }
     Err(Failure::usage(format!("--cluster-id {id:?} is not a cluster id: expected 32 hex digits"))
         .advise("copy it from ares cluster status -o json or a replica's DIR/env, or omit it"))
-}
-
-/// The answer of one replica, without retries at others.
-pub async fn answer_of<T>(
-    address: &str,
-    within: Duration,
-    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, proto::Error> {
-    match tokio::time::timeout(within, call).await {
-        Ok(Ok(reply)) => Ok(reply.into_inner()),
-        Ok(Err(status)) => Err(proto::Failure::from(status).into()),
-        Err(_) => Err(proto::Error::Unreachable(format!("{address} did not answer"))),
-    }
 }
 
 /// The user name that the cluster shows for this client's jobs.

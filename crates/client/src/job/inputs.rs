@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use api_model::request::{Input, JobInput, job_inputs};
+use api_model::sweep::Sweep;
 use proto::{Client, v1};
+use vocabulary::JobState;
 
-use crate::connect::calls::{known, read_mode};
+use crate::connect::calls::tasks_that_ended;
 use crate::exit::Failure;
-use crate::selectors::{JobSelector, Tasks, read_sweep};
+use crate::selectors::{JobSelector, Tasks, job_with_reruns};
 
 /// Each is a dependency, of which a job may have this many.
 const MAX_AWAITED_TASKS: usize = 64;
@@ -59,9 +61,8 @@ pub async fn resolve_ids(client: &Client, given: &[Input<JobInput>], spec: &mut 
     let mut resolved = Vec::new();
     for given in given {
         let (word, input) = split(given.text())?;
-        let (job_id, named) = word.resolve_to_read(client).await?;
-        let request = v1::GetJobRequest { job_id, read: read_mode(false) };
-        let source = client.get_job(request).await.map_err(|error| known(error, job_id))?;
+        let (job_id, named) = word.resolve_one(client).await?;
+        let source = job_with_reruns(client, job_id).await?;
         let indexes = job_inputs::selected_indexes(&input, &source, named, spec);
         match indexes.map_err(|what| refusal(given.text(), &what))? {
             Some(indexes) => resolved.extend(of_tasks(client, source, &indexes, &input).await?),
@@ -79,7 +80,8 @@ async fn of_tasks(
     input: &JobInput,
 ) -> Result<Vec<v1::JobInput>, Failure> {
     let id = array.id;
-    let inputs = job_inputs::of_tasks(&read_sweep(client, array).await?, indexes, input);
+    let succeeded = tasks_that_ended(client, id, &[JobState::Succeeded]).await?;
+    let inputs = job_inputs::of_tasks(&Sweep::new(array), &succeeded, indexes, input);
     if inputs.iter().map(job_inputs::awaited_job).collect::<BTreeSet<_>>().len() > MAX_AWAITED_TASKS {
         return Err(Failure::usage(format!("--input can wait for at most {MAX_AWAITED_TASKS} single tasks"))
             .advise(format!("read all tasks of array {id}, or submit once these have succeeded")));

@@ -69,10 +69,10 @@ fn group(array: &str, ErrorGroup { error, tasks }: &ErrorGroup) -> Vec<String> {
     let mut ranges: Vec<_> = tasks.iter().map(|task| IndexRange { first: task.index, last: task.index }).collect();
     join(&mut ranges);
     let mut lines = vec![row(&counted(tasks.len() as u32, "task"), &format!("{array}_{}", indexes(&ranges)))];
-    let items = tasks.iter().filter_map(|task| Some(format!("{array}_{}: {}", task.index, task.item.as_ref()?)));
+    let items = tasks.iter().filter_map(|task| Some(format!("{}: {}", task.task, task.item.as_ref()?)));
     lines.extend(items.take(MAX_LISTED_ITEMS).map(|item| row("", &item)));
     lines.push(row("Error", &short(error)));
-    lines.extend(tasks.first().into_iter().flat_map(|first| details(&format!("{array}_{}", first.index), error)));
+    lines.extend(tasks.first().into_iter().flat_map(|first| details(&first.task, error)));
     lines
 }
 

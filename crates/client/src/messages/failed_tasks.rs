@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api_model::sweep::Sweep;
 use proto::Client;
 use proto::v1::{self, IndexRange};
 use vocabulary::JobState;
@@ -9,9 +10,8 @@ use vocabulary::JobState;
 use super::attempts::could_not_start;
 use super::out_of_memory;
 use crate::array::{MAX_RANGES, all_indexes, indexes, join, without};
-use crate::connect::calls::{read_mode, tasks_that_ended};
-use crate::exit::Failure;
-use crate::selectors::{JobRef, PAGE_SIZE, each_page, reruns};
+use crate::connect::calls::tasks_that_ended;
+use crate::selectors::{PAGE_SIZE, each_page, job_with_reruns};
 use crate::values::spelled_mib;
 
 /// How tasks ended that did not succeed. Users cancel what they don't want, so those tasks have a command of their own.
@@ -60,7 +60,7 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(FailureKind, String)>
         let more_mib = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).map_or(0, out_of_memory::next_mib);
         let short = if more_mib > 0 { short_of_memory(client, job, progress.failed).await } else { Vec::new() };
         let parents = if progress.skipped > 0 { failed_parents(client, job).await } else { Vec::new() };
-        lines.extend(of_failed((job.id, &parents), &tasks, &short, more_mib));
+        lines.extend(of_failed((job, &parents), &tasks, &short, more_mib));
     }
     if progress.cancelled > 0
         && let Ok(tasks) = tasks_that_ended(client, job.id, FailureKind::Cancelled.outcomes()).await
@@ -85,7 +85,7 @@ async fn failed_parents(client: &Client, array: &v1::Job) -> Vec<u64> {
     let (mut open, mut found) = (needed(array), BTreeSet::new());
     for _ in 0..MAX_REQUESTS {
         let Some(job_id) = open.pop() else { break };
-        let Ok(parent) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { continue };
+        let Ok(parent) = job_with_reruns(client, job_id).await else { continue };
         let has_failed = match parent.array {
             Some(tasks) => tasks.failed + tasks.timed_out + tasks.skipped > 0,
             None => FailureKind::Failed.outcomes().contains(&JobState::parse(&parent.state)),
@@ -98,36 +98,38 @@ async fn failed_parents(client: &Client, array: &v1::Job) -> Vec<u64> {
 }
 
 /// `17_3: attempt 1 could not start ...`, if that is how this task failed: then it has no output.
-pub async fn unstarted(client: &Client, array: u64, index: u32) -> Option<String> {
-    let task = JobRef::from_id(array).task(index);
-    let request = v1::GetJobRequest { job_id: task.resolve(client).await.ok()?, read: read_mode(false) };
-    let why = could_not_start(client.get_job(request).await.ok()?.attempts.last()?)?;
-    Some(format!("{task}: {why}"))
+pub async fn unstarted(client: &Client, array: &v1::Job, index: u32) -> Option<String> {
+    let task = Sweep::new(array.clone()).task(index)?;
+    let why = could_not_start(client.get_job(v1::GetJobRequest::of(task.id)).await.ok()?.attempts.last()?)?;
+    Some(format!("{}: {why}", task.label()))
+}
+
+/// The word for these tasks of a sweep. `17_3` alone would mean the array's own task, even if it was rerun.
+pub fn selector(array: &v1::Job, tasks: &[IndexRange]) -> String {
+    if let [only] = tasks
+        && only.first == only.last
+        && let Some(task) = Sweep::new(array.clone()).task(only.first)
+    {
+        return task.label();
+    }
+    format!("{}_{}", array.id, all_indexes(tasks))
 }
 
 /// [`unstarted`] for the array's first failed task.
 pub async fn first_unstarted(client: &Client, job: &v1::Job) -> Option<String> {
     job.array.filter(|tasks| tasks.failed > 0)?;
     let failed = tasks_that_ended(client, job.id, &[JobState::Failed]).await.ok()?;
-    unstarted(client, job.id, failed.first()?.first).await
-}
-
-/// `218 (SUCCEEDED), 240 (RUNNING)`: the newest arrays that run this one's tasks again.
-pub async fn later(client: &Client, job: &v1::Job) -> Result<Option<String>, Failure> {
-    const MAX_LISTED_JOBS: usize = 5;
-    let found = reruns(client, job).await?;
-    let older = found.len().saturating_sub(MAX_LISTED_JOBS);
-    let named: Vec<String> = found.iter().skip(older).map(|job| format!("{} ({})", job.id, job.state)).collect();
-    let more = if older > 0 { format!(" and {older} earlier") } else { String::new() };
-    Ok((!named.is_empty()).then(|| format!("{}{more}", named.join(", "))))
+    unstarted(client, job, failed.first()?.first).await
 }
 
 /// Which of the `failed` tasks ran out of memory.
 async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<IndexRange> {
     /// Bounds the search for such tasks.
     const MAX_PAGES: usize = 40;
+    let members = api_model::sweep::reruns(array).iter().map(|rerun| rerun.job_id).chain([array.id]);
+    let sweep = Sweep::new(array.clone());
     let filter = v1::JobFilter {
-        ids: vec![v1::IdRange { first: array.id, last: array.id }],
+        ids: members.map(|id| v1::IdRange { first: id, last: id }).collect(),
         states: JobState::names(FailureKind::Short.outcomes()),
         since_unix_ms: array.submitted_unix_ms,
         ..Default::default()
@@ -136,9 +138,10 @@ async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<I
         v1::ListJobsRequest { ended: true, brief: true, limit: PAGE_SIZE, filter: Some(filter), ..Default::default() };
     let (mut short, mut seen, mut pages) = (Vec::new(), 0, 0);
     let take = |page: Vec<v1::Job>| {
-        for task in page.iter().filter(|task| task.array_job_id == array.id && task.state == JobState::Failed) {
+        for task in page.iter().filter(|task| task.state == JobState::Failed) {
+            let Some(index) = sweep.index_of(task) else { continue };
             seen += 1;
-            let one = IndexRange { first: task.array_index, last: task.array_index };
+            let one = IndexRange { first: index, last: index };
             short.extend(out_of_memory::was_short(task).then_some(one));
         }
         pages += 1;
@@ -153,12 +156,12 @@ async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<I
 
 /// `short`: those of them that need more memory, and so get `more_mib`.
 fn of_failed(
-    (array, parents): (u64, &[u64]),
+    (array, parents): (&v1::Job, &[u64]),
     failed: &[IndexRange],
     short: &[IndexRange],
     more_mib: u64,
 ) -> Vec<(FailureKind, String)> {
-    let all: String = parents.iter().chain([&array]).map(|id| format!(" {id}")).collect();
+    let all: String = parents.iter().chain([&array.id]).map(|id| format!(" {id}")).collect();
     let others: Vec<IndexRange> = failed.iter().flat_map(|range| without(*range, short)).collect();
     if short.is_empty() {
         return vec![(FailureKind::Failed, line(failed, &format!("--failed{all}")))];
@@ -168,10 +171,9 @@ fn of_failed(
     if others.is_empty() || others.len().max(short.len()) > MAX_RANGES {
         return vec![(FailureKind::Short, line(failed, &format!("--failed{all} {more}")))];
     }
-    let named = |tasks: &[IndexRange]| format!("{array}_{}", all_indexes(tasks));
     vec![
-        (FailureKind::Failed, line(&others, &named(&others))),
-        (FailureKind::Short, line(short, &format!("{} {more}", named(short)))),
+        (FailureKind::Failed, line(&others, &selector(array, &others))),
+        (FailureKind::Short, line(short, &format!("{} {more}", selector(array, short)))),
     ]
 }
 
@@ -189,9 +191,13 @@ mod tests {
         IndexRange { first, last }
     }
 
+    fn array() -> v1::Job {
+        v1::Job { id: 17, ..Default::default() }
+    }
+
     #[test]
     fn failed_tasks_get_a_single_resubmit_command() {
-        let failed = of_failed((17, &[]), &[range(1, 1), range(4, 5)], &[], 0);
+        let failed = of_failed((&array(), &[]), &[range(1, 1), range(4, 5)], &[], 0);
         assert_eq!(failed, [(FailureKind::Failed, "tasks 1,4-5: ares resubmit --failed 17".to_owned())]);
         assert_eq!(line(&[range(3, 3)], "--cancelled 17"), "task 3: ares resubmit --cancelled 17");
     }
@@ -203,11 +209,11 @@ mod tests {
             (FailureKind::Failed, "tasks 1,4,6: ares resubmit 17_1,4,6".to_owned()),
             (FailureKind::Short, "task 5: ares resubmit 17_5 --mem 2GiB".to_owned()),
         ];
-        assert_eq!(of_failed((17, &[]), &failed, &[range(5, 5)], 2_048), apart);
+        assert_eq!(of_failed((&array(), &[]), &failed, &[range(5, 5)], 2_048), apart);
         let all = "tasks 1,4-6: ares resubmit --failed 17 --mem 2GiB".to_owned();
-        assert_eq!(of_failed((17, &[]), &failed, &failed, 2_048), [(FailureKind::Short, all)]);
+        assert_eq!(of_failed((&array(), &[]), &failed, &failed, 2_048), [(FailureKind::Short, all)]);
         let odd: Vec<IndexRange> = (0..100).map(|nth| range(2 * nth, 2 * nth)).collect();
         let all = "tasks 0-199: ares resubmit --failed 17 --mem 2GiB".to_owned();
-        assert_eq!(of_failed((17, &[]), &[range(0, 199)], &odd, 2_048), [(FailureKind::Short, all)]);
+        assert_eq!(of_failed((&array(), &[]), &[range(0, 199)], &odd, 2_048), [(FailureKind::Short, all)]);
     }
 }

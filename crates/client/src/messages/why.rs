@@ -2,10 +2,9 @@
 
 use proto::v1;
 use vocabulary::JobState;
-use vocabulary::text::memory;
 
 use super::attempts::placement;
-use crate::output::humanize::{counted, numbered, to_come};
+use crate::output::humanize::to_come;
 
 /// The answer as text, with a summary in the first line.
 pub fn lines(why: &v1::Why) -> Vec<String> {
@@ -31,7 +30,7 @@ pub fn lines_about(job: &str, why: &v1::Why) -> Vec<String> {
         return lines;
     }
     let mut lines = vec![format!("{job} waits: {}.", why.code), row("Reason", &reason(why)), row("Do", &why.advice)];
-    lines.extend(why.holders.iter().map(|holder| row("Held by", &held_by(holder, &why.code, why.now_unix_ms))));
+    lines.extend(why.holders.iter().map(|holder| row("Held by", &held_by(holder, why.now_unix_ms))));
     lines.push(row("Start", &start(why)));
     lines.extend(why.assumes.iter().map(|assumed| row("  assumes", assumed)));
     lines.extend(why.changes.iter().map(|change| row("Sooner", &sooner(change, why.now_unix_ms))));
@@ -50,32 +49,15 @@ pub fn row(name: &str, value: &str) -> String {
     format!("{name:<10} {value}")
 }
 
-/// `code`: what the job waits for. A job with GPUs may also hold the cores, the memory or the devices that it lacks.
-fn held_by(holder: &v1::Holder, code: &str, now: i64) -> String {
-    let mut parts = Vec::new();
-    if holder.gpu_share_milli > 0 {
-        parts.push(format!("{} GPU", api_model::view::format_gpus(holder.gpu_share_milli.into())));
-    } else if holder.gpus > 0 {
-        parts.push(counted(holder.gpus, "GPU"));
-        parts.extend((code == "CORES_BUSY").then(|| format!("with {}", counted(holder.cores, "core"))));
-        parts.extend((code == "MEM_BUSY").then(|| format!("with {}", memory(holder.mem_mib))));
-    }
-    if holder.gpus == 0 && holder.cores > 0 {
-        parts.push(format!("{} cores, {}", holder.cores, memory(holder.mem_mib)));
-    }
-    if ["DEVICES_BUSY", "LICENSES_BUSY"].contains(&code) {
-        parts = numbered(&holder.devices);
-    }
-    if !holder.node.is_empty() {
-        parts.push(format!("on {}", holder.node));
-    }
+fn held_by(holder: &v1::Holder, now: i64) -> String {
+    let holding = api_model::view::describe_holding(holder);
     let end = match (holder.waits, holder.ends_unix_ms) {
         (true, _) => "goes first".to_owned(),
         (false, 0) if holder.overdue => "overdue, with no known end; check ares nodes".to_owned(),
         (false, 0) => "no time limit".to_owned(),
         (false, end) => format!("ends by {}", at(end, now)),
     };
-    let what = if parts.is_empty() { String::new() } else { format!(": {}", parts.join(" ")) };
+    let what = if holding.is_empty() { String::new() } else { format!(": {holding}") };
     // As `ares queue` lists it.
     let id = match holder.array_job_id {
         0 => holder.job_id.to_string(),
@@ -121,23 +103,19 @@ mod tests {
     }
 
     #[test]
-    fn why_shows_a_blocking_jobs_cores_or_memory_if_that_resource_is_short() {
-        let holder = v1::Holder { job_id: 7, gpus: 8, cores: 96, mem_mib: 9, node: "n1".into(), ..Default::default() };
-        for (code, wanted) in [
-            ("CORES_BUSY", "8 GPUs with 96 cores on n1"),
-            ("MEM_BUSY", "8 GPUs with 9 MiB on n1"),
-            ("GPUS_BUSY", "8 GPUs on n1"),
-        ] {
-            assert!(held_by(&holder, code, 0).contains(&format!(": {wanted}; ")), "{code}");
-        }
-    }
-
-    #[test]
-    fn why_shows_only_a_blocking_jobs_devices_if_devices_are_short() {
+    fn why_names_the_resource_through_which_a_job_is_in_the_way() {
         let devices = [("solver".to_owned(), 1), ("fpga".to_owned(), 2)].into();
-        let holder = v1::Holder { job_id: 7, gpus: 8, node: "n1".into(), devices, ..Default::default() };
-        assert!(held_by(&holder, "DEVICES_BUSY", 0).contains("): fpga:2 solver:1 on n1; "));
-        assert!(held_by(&holder, "GPUS_BUSY", 0).contains("): 8 GPUs on n1; "));
+        let mut holder =
+            v1::Holder { gpus: 8, cores: 96, mem_mib: 9, devices, node: "n1".into(), ..Default::default() };
+        for (resource, wanted) in [
+            (v1::HeldResource::Cores, "96 cores on n1"),
+            (v1::HeldResource::Memory, "9 MiB of memory on n1"),
+            (v1::HeldResource::Devices, "fpga:2 solver:1 on n1"),
+            (v1::HeldResource::Unspecified, "8 GPUs on n1"),
+        ] {
+            holder.set_resource(resource);
+            assert!(held_by(&holder, 0).contains(&format!(": {wanted}; ")), "{resource:?}");
+        }
     }
 
     #[test]
@@ -157,6 +135,6 @@ mod tests {
     #[test]
     fn why_names_a_task_by_array_id_and_index() {
         let holder = v1::Holder { job_id: 27, array_job_id: 2, array_index: 24, ..Default::default() };
-        assert!(held_by(&holder, "GPUS_BUSY", 0).starts_with("job 2_24 ("));
+        assert!(held_by(&holder, 0).starts_with("job 2_24 ("));
     }
 }

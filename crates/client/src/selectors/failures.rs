@@ -18,7 +18,7 @@ const LOOKBACK_MS: i64 = 10_000;
 struct FailedJob {
     /// The array that it is a task of; 0 = none.
     array: u64,
-    /// 1, or the tasks of an array that did not succeed.
+    /// 1, or all tasks of an array.
     tasks: u32,
 }
 
@@ -47,10 +47,12 @@ pub(super) async fn find(
     };
 
     let mut failed = BTreeMap::new();
+    let mut arrays = Vec::new();
     each_job(client, v1::JobFilter { states, since_unix_ms, ..filter.clone() }, |job| {
         if words.is_empty() || words.iter().any(|word| word.has(&job)) {
-            let tasks = job.array.map_or(1, |progress| progress.tasks.saturating_sub(progress.succeeded));
+            let tasks = job.array.map_or(1, |progress| progress.tasks);
             failed.insert(job.id, FailedJob { array: job.array_job_id, tasks });
+            arrays.extend(job.array.and(Some(job.id)));
         }
         true
     })
@@ -58,19 +60,25 @@ pub(super) async fn find(
     // An array's outcome covers its tasks. An awaited job is listed here if it has just failed.
     let covering: BTreeSet<u64> = failed.keys().chain(awaited).copied().collect();
     failed.retain(|id, job| !awaited.contains(id) && !covering.contains(&job.array));
+    for id in arrays {
+        let tasks = super::job_with_reruns(client, id).await?.array.unwrap_or_default();
+        if tasks.failed + tasks.timed_out + tasks.skipped == 0 {
+            failed.remove(&id);
+        }
+    }
     if !failed.is_empty() {
         // A resubmitted job that matches too takes the place of the failed one.
         let mut replace = |job: v1::Job| {
             let rerun_tasks = job.array.map_or(1, |progress| progress.tasks);
-            if job.state != JobState::Cancelled && failed.get(&job.again_of).is_some_and(|old| old.tasks <= rerun_tasks)
-            {
+            let is_replaced = |old: &FailedJob| old.tasks <= rerun_tasks;
+            if job.state != JobState::Cancelled && failed.get(&job.again_of).is_some_and(is_replaced) {
                 failed.remove(&job.again_of);
             }
             true
         };
         each_job(client, v1::JobFilter { since_unix_ms, whole: true, ..filter.clone() }, &mut replace).await?;
         for job_id in unfinished_arrays(client, filter).await? {
-            replace(client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await?);
+            replace(client.get_job(v1::GetJobRequest::of(job_id)).await?);
         }
     }
     Ok(failed.into_keys().collect())
@@ -91,7 +99,7 @@ async fn unfinished_arrays(client: &Client, filter: v1::JobFilter) -> Result<BTr
 
 /// No job with this ID or a higher one ended earlier. 0 if the job is unknown.
 async fn submitted_ms(client: &Client, job_id: u64) -> Result<i64, Failure> {
-    match client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await {
+    match client.get_job(v1::GetJobRequest::of(job_id)).await {
         Ok(job) => Ok(job.submitted_unix_ms),
         Err(error) if error.reason() == reason::NOT_FOUND.name => Ok(0),
         Err(error) => Err(error.into()),

@@ -6,7 +6,6 @@ use std::str::FromStr;
 
 use proto::{Client, v1};
 
-use super::last::newest;
 use super::name;
 use super::syntax::JobSelector;
 use crate::array::{indexes, nth_of, task};
@@ -102,7 +101,7 @@ impl JobRef {
     pub async fn resolve_alias(self, client: &Client) -> Result<Self, Failure> {
         let id = match self.base {
             Base::Id(id) => id,
-            Base::Last => newest(client).await?,
+            Base::Last => name::newest(client).await?,
             Base::Guest(home, job_id) => {
                 client.find_guest(v1::FindGuestRequest { cluster: home.to_owned(), job_id }).await?.job_id
             }
@@ -131,7 +130,7 @@ impl JobRef {
 
 /// The array of this id. `name`: what the user typed to name tasks of it.
 pub async fn array_of(client: &Client, id: u64, name: &impl fmt::Display) -> Result<v1::Array, Failure> {
-    let request = v1::GetJobRequest { job_id: id, read: v1::ReadMode::Stale as i32 };
+    let request = v1::GetJobRequest { job_id: id, read: v1::ReadMode::Stale as i32, with_reruns: false };
     let fresh = v1::GetJobRequest { read: v1::ReadMode::Linearizable as i32, ..request };
     let job = match client.get_job(request).await {
         Ok(job) => job,

@@ -1,12 +1,15 @@
-//! A job by its name: the caller's newest job that has it.
+//! A job by its name, or by `last`.
 
-use proto::{Client, v1};
+use proto::Client;
+use reports::names;
 
 use super::job::JobRef;
-use super::last::find_own;
 use super::resolve::spans;
 use super::service::ServiceName;
+use super::sweep::Reader;
 use super::syntax::JobSelector;
+use crate::connect::feature_level::require_supported_cluster;
+use crate::connect::shown_user;
 use crate::exit::{CONFLICT, Failure, NOT_FOUND};
 use crate::output::humanize::quoted;
 
@@ -30,28 +33,33 @@ pub(super) async fn resolve(client: &Client, word: &str) -> Result<JobSelector, 
     if let Some((name, indexes)) = word.rsplit_once('_').filter(|(_, indexes)| tasks_of(1, indexes).is_some())
         && let Some(tasks) = find(client, name).await?.and_then(|id| tasks_of(id, indexes))
     {
+        if let JobSelector::Job(task) = tasks
+            && let Some((array, index)) = task.array().zip(task.index())
+        {
+            return array.standing_task(client, index).await.map(JobSelector::Job);
+        }
         return Ok(tasks);
     }
     Err(not_found(client, word).await)
 }
 
-async fn find(client: &Client, name: &str) -> Result<Option<u64>, Failure> {
-    choose(name, &find_own(client, Some(name)).await?)
+pub(super) async fn newest(client: &Client) -> Result<u64, Failure> {
+    require_supported_cluster(client).await?;
+    let none =
+        || Failure::new(NOT_FOUND, "you have no jobs in this cluster").advise("ares queue --all lists everyone's jobs");
+    names::newest_job(&Reader(client), &shown_user(client).await?).await?.ok_or_else(none)
 }
 
-/// `jobs` has the newest job of this name first. While an older one is unfinished, either could be meant.
-fn choose(name: &str, jobs: &[v1::Job]) -> Result<Option<u64>, Failure> {
-    let Some((newest, older)) = jobs.split_first() else { return Ok(None) };
-    let unfinished = older.iter().filter(|job| job.result.is_none());
-    let ids: Vec<String> = unfinished.rev().chain([newest]).map(|job| job.id.to_string()).collect();
-    if ids.len() > 1 {
-        return Err(Failure::new(CONFLICT, format!("several of your jobs are named {name:?}: {}", spans(&ids)))
-            .advise(format!(
-                "specify one by its ID; commands that take several jobs have --name {}",
-                quoted([&name.to_owned()])
-            )));
+async fn find(client: &Client, name: &str) -> Result<Option<u64>, Failure> {
+    require_supported_cluster(client).await?;
+    let ids = names::named_jobs(&Reader(client), &shown_user(client).await?, name).await?;
+    if ids.len() <= 1 {
+        return Ok(ids.first().copied());
     }
-    Ok(Some(newest.id))
+    let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
+    let advice =
+        format!("specify one by its ID; commands that take several jobs have --name {}", quoted([&name.to_owned()]));
+    Err(Failure::new(CONFLICT, format!("several of your jobs are named {name:?}: {}", spans(&ids))).advise(advice))
 }
 
 async fn not_found(client: &Client, word: &str) -> Failure {
@@ -65,26 +73,5 @@ async fn not_found(client: &Client, word: &str) -> Failure {
         // As in `scontrol show job 17`.
         "job" | "jobs" => failure.advise("specify the job alone, without this word"),
         _ => failure.advise("ares queue --me --all lists yours; specify another user's job by its ID"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_means_the_newest_job_unless_an_older_one_is_unfinished() {
-        let chosen = |jobs: &[(u64, bool)]| {
-            let job = |&(id, has_ended): &(u64, bool)| v1::Job {
-                id,
-                result: has_ended.then(Default::default),
-                ..Default::default()
-            };
-            choose("train", &jobs.iter().map(job).collect::<Vec<_>>()).map_err(|failure| failure.code)
-        };
-        assert_eq!(chosen(&[]), Ok(None));
-        assert_eq!(chosen(&[(9, false), (4, true)]), Ok(Some(9)));
-        assert_eq!(chosen(&[(9, true), (4, true)]), Ok(Some(9)));
-        assert_eq!(chosen(&[(9, true), (4, false)]), Err(CONFLICT));
     }
 }

@@ -13,7 +13,6 @@ use super::pagination::each_page;
 use super::syntax::JobSelector;
 use super::tasks::Tasks;
 use crate::array;
-use crate::connect::calls::read_mode;
 use crate::connect::feature_level::require_supported_cluster;
 use crate::connect::{refuse_home_array, shown_user};
 use crate::exit::Failure;
@@ -66,7 +65,7 @@ impl ResolvedJobs {
         for word in words {
             match word.clone().resolve_alias(client).await? {
                 JobSelector::Job(job) => found.targets.push(Target::Job(job)),
-                JobSelector::Tasks(tasks) => found.targets.push(Target::Tasks(tasks)),
+                JobSelector::Tasks(tasks) => found.targets.extend(tasks.with_reruns(client).await?),
                 JobSelector::Span(first, last) => {
                     let me = shown_user(client).await?;
                     let jobs = span(client, (first, last), ended).await?;
@@ -257,7 +256,7 @@ async fn span(client: &Client, (first, last): (u64, u64), ended: bool) -> Result
     while next <= last {
         let job = match jobs.get(&next) {
             Some(job) => job.clone(),
-            None => match client.get_job(v1::GetJobRequest { job_id: next, read: read_mode(false) }).await {
+            None => match client.get_job(v1::GetJobRequest::of(next)).await {
                 Ok(job) => job,
                 Err(error) if error.reason() == proto::reason::NOT_FOUND.name => {
                     next += 1;

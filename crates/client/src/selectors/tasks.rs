@@ -6,8 +6,8 @@ use proto::{Client, reason, v1};
 use vocabulary::JobState;
 
 use super::job::{JobRef, array_of};
-use crate::array::{MAX_RANGES, all_indexes, all_without, indexes, intersection, join, nth_of, unstarted};
-use crate::connect::calls::{kill, known, read_mode, tasks_that_ended};
+use crate::array::{MAX_RANGES, all_indexes, difference, indexes, intersection, join, nth_of, unstarted};
+use crate::connect::calls::{kill, known, own_tasks_that_ended};
 use crate::connect::user;
 use crate::exit::{CONFLICT, Failure, NOT_FOUND};
 
@@ -98,7 +98,7 @@ impl Tasks {
     }
 
     async fn whole(&self, client: &Client) -> Result<v1::Job, Failure> {
-        let request = v1::GetJobRequest { job_id: self.array.number(), read: read_mode(false) };
+        let request = v1::GetJobRequest::of(self.array.number());
         client.get_job(request).await.map_err(|error| known(error, self.array.number()))
     }
 
@@ -117,12 +117,12 @@ impl Tasks {
         cancelled: &[v1::IndexRange],
     ) -> Result<Vec<JobRef>, Failure> {
         let waiting = intersection(named, left);
-        if !waiting.is_empty() && !all_without(left, named).is_empty() {
+        if !waiting.is_empty() && !difference(left, named).is_empty() {
             let what = format!("tasks {} of array {} have not started", indexes(&waiting), self.array);
             let some = Self { array: self.array, ranges: waiting };
             return Err(Failure::new(CONFLICT, what).advise(advice_to_update_unstarted(self.array, &some)));
         }
-        let begun = all_without(&all_without(named, left), cancelled);
+        let begun = difference(&difference(named, left), cancelled);
         Ok((!waiting.is_empty()).then_some(self.array).into_iter().chain(self.tasks(&begun)).collect())
     }
 
@@ -139,7 +139,7 @@ impl Tasks {
         let left = unstarted(&job);
         let waiting = intersection(&named, &left);
         // The array's own release also ends its other holds, such as that after a restore.
-        let is_whole = how == TaskAction::Release && all_without(&left, &named).is_empty();
+        let is_whole = how == TaskAction::Release && difference(&left, &named).is_empty();
         if waiting.is_empty() || is_whole {
             return Ok((None, self.split(&named, &left, &job.cancelled_indexes)?));
         }
@@ -166,9 +166,9 @@ impl Tasks {
             TaskAction::Release => drop(client.release_tasks(request).await?),
             TaskAction::Requeue => {}
         }
-        let ended = tasks_that_ended(client, array_job_id, &JobState::OUTCOMES).await?;
-        let begun = all_without(&all_without(&named, &unstarted(&job)), &job.cancelled_indexes);
-        Ok((Some(Self { array: self.array, ranges: waiting }), self.tasks(&all_without(&begun, &ended))))
+        let ended = own_tasks_that_ended(client, array_job_id, &JobState::OUTCOMES).await?;
+        let begun = difference(&difference(&named, &unstarted(&job)), &job.cancelled_indexes);
+        Ok((Some(Self { array: self.array, ranges: waiting }), self.tasks(&difference(&begun, &ended))))
     }
 
     pub async fn cancel(&self, client: &Client, why: &str) -> Result<(), Failure> {
@@ -177,7 +177,7 @@ impl Tasks {
         if self.ranges.len() <= MAX_RANGES {
             return self.cancel_ranges(client, self.ranges.clone(), why).await;
         }
-        let request = v1::GetJobRequest { job_id: self.array.number(), read: read_mode(false) };
+        let request = v1::GetJobRequest::of(self.array.number());
         let job = client.get_job(request).await?;
         let left = unstarted(&job);
         let (waiting, begun): (Vec<v1::IndexRange>, Vec<v1::IndexRange>) =

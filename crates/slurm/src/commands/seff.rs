@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use api_model::view::Efficiency;
 use client::connect::{client, runtime};
 use client::global::Global;
 use client::messages::out_of_memory;
@@ -52,7 +53,13 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
 }
 
 pub(super) fn report(seen: &SlurmJob) -> String {
-    efficiency_report(seen) + &seen.ended_attempt().map(more).unwrap_or_default()
+    let mut report = efficiency_report(seen);
+    if let Some(attempt) = seen.ended_attempt() {
+        report += &more(attempt);
+        let efficiency = Efficiency::of(&seen.job).filter(|it| it.attempt == attempt.attempt);
+        report.extend(efficiency.iter().flat_map(Efficiency::lines).map(|(name, value)| format!("{name}: {value}\n")));
+    }
+    report
 }
 
 /// `25.00% of 00:04:20`.

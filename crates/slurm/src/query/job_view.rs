@@ -331,7 +331,8 @@ impl SlurmJob {
     }
 
     pub fn partition(&self) -> String {
-        self.spec.listed_partitions().join(",")
+        let in_use = &self.job.partitions_in_use;
+        if in_use.is_empty() { self.spec.listed_partitions().join(",") } else { in_use.join(",") }
     }
 
     pub fn account(&self) -> String {

@@ -99,7 +99,7 @@ pub async fn granted(
 /// Waits until the job satisfies the predicate or has ended.
 pub async fn until(follower: &Follower, job_id: u64, is_so: impl Fn(&v1::Job) -> bool) -> Result<v1::Job, SlurmError> {
     loop {
-        let watch = async |client: Client| client.watch_job(v1::WatchJobRequest { job_id, output: false }).await;
+        let watch = async |client: Client| client.watch_job(v1::WatchJobRequest::of(job_id, false)).await;
         let mut updates = follower.call(job_id, watch).await?;
         while let Some(Ok(job)) = updates.next().await {
             if job.result.is_some() || is_so(&job) {

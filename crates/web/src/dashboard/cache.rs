@@ -1,5 +1,5 @@
 //! Limits the cost of open pages. Pages without private fields are rendered once per overview and shared. Refreshes of
-//! other pages are rate-limited.
+//! other pages take turns, in the order of their arrival.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use proto::v1::overviews_client::OverviewsClient;
 use proto::{reason, v1};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
+use super::cluster::ReplicaWarning;
 use super::error_cache::ErrorCache;
 use super::layout::{Page, View};
 use super::request::PageRequest;
@@ -19,16 +20,31 @@ use crate::state::locked;
 
 /// Maximum cached pages per overview.
 const MAX_CACHED_PAGES: usize = 256;
-/// After a refresh the next one waits `REFRESH_DELAY_FACTOR` times as long as it took, and at most `MAX_REFRESH_DELAY`.
-const REFRESH_DELAY_FACTOR: u32 = 50;
-const MAX_REFRESH_DELAY: Duration = Duration::from_secs(5);
+/// Several, so that a page that waits for an unreachable node does not hold up all others.
+const CONCURRENT_REFRESHES: usize = 4;
+/// After a refresh its turn stays unused for `REST_FACTOR` times as long as it took, and at most `MAX_REST`.
+const REST_FACTOR: u32 = 20;
+const MAX_REST: Duration = Duration::from_secs(1);
+/// Below the script's own timeout.
+const MAX_TURN_WAIT: Duration = Duration::from_secs(15);
 
-#[derive(Default)]
 pub(crate) struct PageCache {
     /// Locked during a call, so that a new overview is fetched once.
     newest: tokio::sync::Mutex<Option<Arc<CachedOverview>>>,
-    next_turn: Mutex<Option<Instant>>,
+    turns: Arc<Semaphore>,
     pub(super) errors: ErrorCache,
+    pub(super) replicas: ReplicaWarning,
+}
+
+impl Default for PageCache {
+    fn default() -> Self {
+        Self {
+            newest: Default::default(),
+            turns: Arc::new(Semaphore::new(CONCURRENT_REFRESHES)),
+            errors: ErrorCache::default(),
+            replicas: ReplicaWarning::default(),
+        }
+    }
 }
 
 /// An overview, and the pages that were made of it.
@@ -53,7 +69,7 @@ impl PageCache {
         visit.rpc.read(call).await
     }
 
-    /// Renders a view, unless it is a rate-limited refresh. Refreshes together use a fiftieth of the time.
+    /// Renders a view. A refresh waits for its turn first.
     pub(super) async fn in_turn(
         &self,
         visit: &PageRequest<'_>,
@@ -62,29 +78,19 @@ impl PageCache {
         if !visit.is_refresh() {
             return make.await;
         }
+        let Ok(turn) = tokio::time::timeout(MAX_TURN_WAIT, self.turns.clone().acquire_owned()).await else {
+            let what = "the replica is busy refreshing other pages";
+            return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, reason::BUSY, what));
+        };
         let began = Instant::now();
-        if !self.take_turn(began) {
-            return Err(Problem::new(
-                StatusCode::TOO_MANY_REQUESTS,
-                reason::BUSY,
-                "the replica is busy refreshing other pages",
-            ));
-        }
-        let view = make.await;
-        // An unauthenticated caller or a leaderless replica must not delay other viewers.
-        let rest =
-            if view.is_ok() { (began.elapsed() * REFRESH_DELAY_FACTOR).min(MAX_REFRESH_DELAY) } else { Duration::ZERO };
-        *locked(&self.next_turn) = Some(Instant::now() + rest);
-        view
-    }
-
-    fn take_turn(&self, now: Instant) -> bool {
-        let mut next = locked(&self.next_turn);
-        let is_free = next.is_none_or(|next| next <= now);
-        if is_free {
-            *next = Some(now + MAX_REFRESH_DELAY);
-        }
-        is_free
+        // An unauthenticated caller fails here, and so delays no other viewer.
+        let view = make.await?;
+        let rest = tokio::time::sleep((began.elapsed() * REST_FACTOR).min(MAX_REST));
+        tokio::spawn(async move {
+            rest.await;
+            drop(turn);
+        });
+        Ok(view)
     }
 }
 
@@ -109,7 +115,7 @@ impl CachedOverview {
             let has_room = pages.len() < MAX_CACHED_PAGES || pages.contains_key(address);
             if has_room { pages.entry(address.to_owned()).or_default().clone() } else { Arc::default() }
         };
-        cell.get_or_try_init(|| async { Ok(Arc::new(Page::of(&view.await?).packed())) }).await.cloned()
+        cell.get_or_try_init(|| async { Ok(Arc::new(Page::of(view.await?).compressed())) }).await.cloned()
     }
 }
 
@@ -132,11 +138,5 @@ mod tests {
             shared.clone().page(address, view).await.expect("it is made");
         }
         assert_eq!(made.into_inner(), 2);
-    }
-
-    #[test]
-    fn only_one_refresh_runs_until_it_times_out() {
-        let (kept, now) = (PageCache::default(), Instant::now());
-        assert_eq!([now, now, now + MAX_REFRESH_DELAY].map(|now| kept.take_turn(now)), [true, false, true]);
     }
 }

@@ -17,26 +17,26 @@ const RETRY_WINDOW_MS: i64 = 60_000;
 const MAX_CACHED_ERRORS: usize = 4_096;
 const MAX_ERROR_CHARS: usize = 300;
 
-/// The errors of ended jobs by their IDs, so that a refresh reads no logs. Only a job's owner is shown its entry.
+/// The errors of ended jobs by their IDs and ends, which a rerun moves, so that a refresh reads no logs. Only a job's owner is shown its entry.
 #[derive(Default)]
-pub(super) struct ErrorCache(Mutex<BTreeMap<u64, String>>);
+pub(super) struct ErrorCache(Mutex<BTreeMap<(u64, i64), String>>);
 
 impl ErrorCache {
     pub(super) async fn get(&self, visit: &PageRequest<'_>, job: &v1::Job, now: i64) -> Option<String> {
-        if job.result.is_none() || !job.details_for.is_empty() || !crate::diagnosis::applies(job) {
+        if job.result.is_none() || !job.details_for.is_empty() || !reports::diagnosis::applies(job) {
             return None;
         }
-        let known = locked(&self.0).get(&job.id).cloned();
-        if known.is_some() || visit.is_refresh() && now - job.ended_unix_ms > RETRY_WINDOW_MS {
+        let known = locked(&self.0).get(&(job.id, job.ended_unix_ms)).cloned();
+        if known.is_some() || visit.is_cut_off() || visit.is_refresh() && now - job.ended_unix_ms > RETRY_WINDOW_MS {
             return known;
         }
-        let diagnosis = crate::diagnosis::for_caller(&visit.rpc, visit.host, job.id);
+        let diagnosis = crate::evidence::diagnose(&visit.rpc, visit.host, job);
         let error = headline(tokio::time::timeout(DIAGNOSIS_TIMEOUT, diagnosis).await.ok()??)?;
         let mut errors = locked(&self.0);
         if errors.len() >= MAX_CACHED_ERRORS {
             errors.pop_first();
         }
-        errors.insert(job.id, error.clone());
+        errors.insert((job.id, job.ended_unix_ms), error.clone());
         Some(error)
     }
 }

@@ -5,7 +5,8 @@ use jiff::tz::TimeZone;
 use maud::{Markup, html};
 pub(super) use vocabulary::text::memory;
 
-use super::{query, summary};
+use super::query;
+use reports::overview as summary;
 
 /// Maximum nodes listed by name for a job.
 const MAX_NAMED_NODES: usize = 3;
@@ -53,11 +54,19 @@ pub(super) fn badge(state: &str) -> Markup {
     let tone = match state {
         "RUNNING" | "STARTING" | "UPDATING" | "LEADER" => "blue",
         "SUCCEEDED" | "READY" | "OK" => "green",
-        "PENDING" | "RETRYING" | "PREEMPTED" | "SILENT" | "UNREADY" | "CANDIDATE" => "amber",
+        "PENDING" | "RETRYING" | "PREEMPTED" | "SILENT" | "UNREADY" | "CANDIDATE" | "HELD" => "amber",
         "CANCELLED" | "SKIPPED" | "OUT" | "IDLE" | "DRAINING" | "STOPPING" | "FOLLOWER" | "LEARNER" => "grey",
         _ => "red",
     };
     html! { span class={ "badge " (tone) } { (state.to_lowercase().replace('_', " ")) } }
+}
+
+/// The job's `state`, with what that does not show.
+pub(super) fn badges(job: &proto::v1::Job, state: &str) -> Markup {
+    html! {
+        (badge(if job.stalled_since_unix_ms == 0 { state } else { "STALLED" }))
+        @if api_model::view::describe_hold(job).is_some() { " " (badge("HELD")) }
+    }
 }
 
 pub(super) fn job(id: u64) -> Markup {

@@ -15,9 +15,11 @@ use http_body_util::Full;
 use maud::{DOCTYPE, Markup, html};
 
 use super::assets::Asset;
-use super::format;
+use super::{format, query};
 use crate::response;
 
+/// The form of the buttons whose request must take effect once.
+pub(super) const ONCE_FORM: &str = "once";
 const HTML: &str = "text/html; charset=utf-8";
 /// Forbids inline code, external resources and framing.
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -60,48 +62,74 @@ impl View {
     }
 }
 
-/// A page, ready to be sent.
+/// What surrounds a page, and differs between its viewers.
+#[derive(Default, Hash)]
+pub(crate) struct Frame {
+    pub user: Option<String>,
+    pub may_sign_out: bool,
+    /// The address to come back to, if the viewer may sign in.
+    pub sign_in_next: Option<String>,
+    /// While the replica has no leader: the time of its state.
+    pub cut_off_since_unix_ms: Option<i64>,
+    /// What is wrong with the cluster, in a sentence or two.
+    pub warning: Option<String>,
+}
+
+/// A view with the hash of its content.
 pub(crate) struct Page {
-    /// Covers the content, but not the footer's timestamp.
-    etag: String,
-    plain: Bytes,
-    packed: Option<Bytes>,
+    view: View,
+    hash: u64,
+    is_compressed: bool,
 }
 
 impl Page {
-    pub(crate) fn of(view: &View) -> Self {
+    pub(crate) fn of(view: View) -> Self {
         let mut hasher = DefaultHasher::new();
         view.main.0.hash(&mut hasher);
-        let etag = format!("W/\"{:x}\"", hasher.finish());
-        Self { plain: framed(view, &etag).into_string().into(), etag, packed: None }
+        Self { hash: hasher.finish(), view, is_compressed: false }
     }
 
-    /// Compresses the page. Only for pages without private text, which the compressed size could leak.
-    pub(crate) fn packed(self) -> Self {
-        let mut packer = GzEncoder::new(Vec::new(), Compression::fast());
-        let packed = packer.write_all(&self.plain).and_then(|()| packer.finish());
-        Self { packed: packed.ok().map(Bytes::from), ..self }
+    /// Only for pages without private text, which the compressed size could leak.
+    pub(crate) fn compressed(self) -> Self {
+        Self { is_compressed: true, ..self }
     }
 
-    pub(crate) fn answer(&self, request_headers: &HeaderMap) -> Response<Body> {
+    /// Covers the content and the frame, but not the footer's timestamp.
+    fn etag(&self, frame: &Frame) -> String {
+        let mut hasher = DefaultHasher::new();
+        (self.hash, frame).hash(&mut hasher);
+        format!("W/\"{:x}\"", hasher.finish())
+    }
+
+    pub(crate) fn answer(&self, frame: &Frame, request_headers: &HeaderMap) -> Response<Body> {
         let header_value = |name| request_headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let takes_gzip = header_value(ACCEPT_ENCODING).split(',').any(|coding| coding.trim() == "gzip");
-        let mut answer = match self.packed.as_ref().filter(|_| takes_gzip) {
-            _ if header_value(IF_NONE_MATCH) == self.etag => sent(StatusCode::NOT_MODIFIED, Bytes::new()),
-            Some(packed) => {
-                let mut answer = sent(StatusCode::OK, packed.clone());
-                answer.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-                answer
-            }
-            None => sent(StatusCode::OK, self.plain.clone()),
+        let etag = self.etag(frame);
+        let mut answer = if header_value(IF_NONE_MATCH) == etag {
+            sent(StatusCode::NOT_MODIFIED, Bytes::new())
+        } else if self.is_compressed
+            && takes_gzip
+            && let Ok(packed) = gzip(&framed(&self.view, frame, &etag).0)
+        {
+            let mut answer = sent(StatusCode::OK, packed.into());
+            answer.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+            answer
+        } else {
+            self.send(frame, StatusCode::OK)
         };
-        answer.headers_mut().extend(HeaderValue::from_str(&self.etag).ok().map(|etag| (ETAG, etag)));
+        answer.headers_mut().extend(HeaderValue::from_str(&etag).ok().map(|etag| (ETAG, etag)));
         answer
     }
 
-    pub(crate) fn refusal(self, status: StatusCode) -> Response<Body> {
-        sent(status, self.plain)
+    pub(crate) fn send(&self, frame: &Frame, status: StatusCode) -> Response<Body> {
+        sent(status, framed(&self.view, frame, &self.etag(frame)).into_string().into())
     }
+}
+
+fn gzip(text: &str) -> std::io::Result<Vec<u8>> {
+    let mut packer = GzEncoder::new(Vec::new(), Compression::fast());
+    packer.write_all(text.as_bytes())?;
+    packer.finish()
 }
 
 fn sent(status: StatusCode, bytes: Bytes) -> Response<Body> {
@@ -118,7 +146,7 @@ pub(crate) fn see_other(address: &str) -> Response<Body> {
     answer
 }
 
-fn framed(view: &View, etag: &str) -> Markup {
+fn framed(view: &View, frame: &Frame, etag: &str) -> Markup {
     let is_live = view.unix_ms != 0;
     html! {
         (DOCTYPE)
@@ -143,19 +171,37 @@ fn framed(view: &View, etag: &str) -> Markup {
                     form role="search" action="/find" {
                         input id="find" type="search" name="q" placeholder="Job ID or node" aria-label="Job ID or node";
                     }
+                    (account(frame))
                     p id="trouble" role="status" {}
                 }
-                main id="main" tabindex="-1" data-etag=[is_live.then_some(etag)] { (view.main) }
+                main id="main" tabindex="-1" data-etag=[is_live.then_some(etag)] data-as-of=[frame.cut_off_since_unix_ms] {
+                    @if let Some(warning) = &frame.warning {
+                        p.alarm id="outage" { (warning) @if view.tab != Tab::Cluster { " " a href="/cluster" { "See the replicas" } "." } }
+                    }
+                    (view.main)
+                }
                 @if is_live {
+                    // Outside `main`, so that a refresh keeps it: a double click repeats it, and a new visit does not.
+                    form id=(ONCE_FORM) method="post" { input type="hidden" name="request" value=(proto::request_text(&proto::request_id())); }
                     footer {
                         span { "In a terminal: " code { (view.command) } }
                         span {
-                            "As of " span id="as-of" { (format::moment(view.unix_ms, true)) } " "
+                            "As of " span id="as-of" { (format::moment(frame.cut_off_since_unix_ms.unwrap_or(view.unix_ms), true)) } " "
                             button id="pause" type="button" aria-pressed="false" hidden { "Pause" }
                         }
                     }
                 }
             }
+        }
+    }
+}
+
+fn account(frame: &Frame) -> Markup {
+    html! {
+        div id="account" {
+            @if let Some(user) = &frame.user { (format::user(user)) }
+            @if frame.may_sign_out { form method="post" action="/logout" { button { "Sign out" } } }
+            @if let Some(next) = &frame.sign_in_next { a href=(query::address("/login", [("next", next.as_str())])) { "Sign in" } }
         }
     }
 }
@@ -172,6 +218,13 @@ pub(crate) fn table(label: &str, heads: &[&str], rows: Markup) -> Markup {
             }
         }
     }
+}
+
+/// The version of a [`kept`] part that depends on these facts.
+pub(super) fn version(facts: impl Hash) -> u32 {
+    let mut hasher = DefaultHasher::new();
+    facts.hash(&mut hasher);
+    hasher.finish() as u32
 }
 
 /// A part of a page that is costly to make. Without `content`, the script keeps what the page has of this version.

@@ -13,7 +13,7 @@ use proto::{reason, v1};
 use trust::{AccessToken, BrowserSession};
 
 use super::format::sentence;
-use super::layout::{self, Page, Tab, View};
+use super::layout::{self, Frame, Page, Tab, View};
 use super::query::{Query, encoded};
 use super::request::PageRequest;
 use crate::guard::is_encrypted;
@@ -25,7 +25,8 @@ use crate::validation::percent_decode;
 /// Browsers take a cookie with this prefix only over TLS, and only from the host itself.
 const SESSION_COOKIE: &str = "__Host-ares";
 const USER_COOKIE: &str = "ares-user";
-pub(crate) const COOKIE_ATTRIBUTES: &str = "HttpOnly; SameSite=Strict; Path=/";
+/// A link from another site brings the cookie. That is safe, since a GET changes nothing and a form needs its `Origin`.
+pub(crate) const COOKIE_ATTRIBUTES: &str = "HttpOnly; SameSite=Lax; Path=/";
 const MAX_FORM_BYTES: usize = 2_048;
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -71,11 +72,11 @@ pub(super) fn ask(visit: &PageRequest<'_>, problem: &Problem) -> Response<Body> 
         Method::POST => ("/", Some(&*problem.detail)),
         _ => (visit.address(), has_tried.then_some(&*problem.detail)),
     };
-    Page::of(&view(visit, next, why)).refusal(StatusCode::UNAUTHORIZED)
+    Page::of(view(visit, next, why)).send(&Frame::default(), StatusCode::UNAUTHORIZED)
 }
 
 pub(super) fn page(visit: &PageRequest<'_>) -> Response<Body> {
-    Page::of(&view(visit, visit.query.get("next"), None)).answer(&visit.parts.headers)
+    Page::of(view(visit, visit.query.get("next"), None)).send(&Frame::default(), StatusCode::OK)
 }
 
 fn view(visit: &PageRequest<'_>, next: &str, why: Option<&str>) -> View {
@@ -109,25 +110,41 @@ fn view(visit: &PageRequest<'_>, next: &str, why: Option<&str>) -> View {
     View::still("Sign in", Tab::None, main)
 }
 
-pub(super) async fn sign_in(visit: &PageRequest<'_>, body: Body) -> Result<Response<Body>, Problem> {
+pub(super) async fn read_form(body: Body) -> Result<Query, Problem> {
     let read = tokio::time::timeout(FORM_TIMEOUT, Limited::new(body, MAX_FORM_BYTES).collect()).await;
     let Ok(Ok(read)) = read else {
         return Err(Problem::bad_request(format!("the form is incomplete or larger than {MAX_FORM_BYTES} bytes")));
     };
-    let form = Query::read(&String::from_utf8_lossy(&read.to_bytes()));
-    let refused = |what: &str| Problem::new(StatusCode::UNAUTHORIZED, reason::LOGIN_NEEDED, what);
-    let value = match visit.host.is_secure() {
-        true if !is_encrypted(&visit.parts) => return Err(refused("tokens are accepted only over TLS")),
-        true => {
-            let token = form.get("token").parse().map_err(|_| refused("the token is invalid"))?;
-            begin_session(visit, &token).await?.expose()
+    Ok(Query::read(&String::from_utf8_lossy(&read.to_bytes())))
+}
+
+pub(super) async fn sign_in(visit: &PageRequest<'_>, body: Body) -> Result<Response<Body>, Problem> {
+    let form = read_form(body).await?;
+    let next = own_address(form.get("next"));
+    match cookie_value(visit, &form).await {
+        Ok(value) => Ok(with_cookie(visit, next, &encoded(&value))),
+        Err(problem) if is_missing(&problem) => {
+            Ok(Page::of(view(visit, next, Some(&problem.detail))).send(&Frame::default(), StatusCode::UNAUTHORIZED))
         }
-        false => Some(form.get("user").trim())
-            .filter(|name| !name.is_empty() && !name.contains(char::is_control))
-            .ok_or_else(|| refused("a user name cannot be empty or contain control characters"))?
-            .to_owned(),
-    };
-    Ok(with_cookie(visit, own_address(form.get("next")), &encoded(&value)))
+        Err(problem) => Err(problem),
+    }
+}
+
+/// A new session for the form's token, or in an open cluster its user name.
+async fn cookie_value(visit: &PageRequest<'_>, form: &Query) -> Result<String, Problem> {
+    let refused = |what: &str| Problem::new(StatusCode::UNAUTHORIZED, reason::LOGIN_NEEDED, what);
+    if !visit.host.is_secure() {
+        let name = form.get("user").trim();
+        if name.is_empty() || name.contains(char::is_control) {
+            return Err(refused("a user name cannot be empty or contain control characters"));
+        }
+        return Ok(name.to_owned());
+    }
+    if !is_encrypted(&visit.parts) {
+        return Err(refused("tokens are accepted only over TLS"));
+    }
+    let token = form.get("token").parse().map_err(|_| refused("the token is invalid"))?;
+    Ok(begin_session(visit, &token).await?.expose())
 }
 
 async fn begin_session(visit: &PageRequest<'_>, token: &AccessToken) -> Result<BrowserSession, Problem> {

@@ -16,7 +16,6 @@ pub(crate) mod query;
 mod queue;
 mod request;
 mod services;
-pub mod summary;
 mod usage;
 
 use std::sync::Arc;
@@ -34,7 +33,7 @@ use crate::rpc::RpcClient;
 use crate::state::Host;
 use crate::validation::percent_decode;
 use assets::Asset;
-use layout::{Page, Tab, View};
+use layout::{Frame, Page, Tab, View};
 use nodes::{map, node};
 use overview::my_jobs;
 use query::Query;
@@ -116,11 +115,19 @@ pub(crate) async fn respond(
     body: Body,
 ) -> Response<Body> {
     let query = Query::read(parts.uri.query().unwrap_or_default());
-    let visit = PageRequest { host, rpc, parts, query };
+    let mut visit = PageRequest { host, rpc, parts, query, cut_off_since_unix_ms: None };
+    if visit.parts.method != Method::POST
+        && !matches!(route, Route::Asset(_))
+        && let Ok(status) = visit.rpc.status().await
+        && status.cut_off_since_unix_ms != 0
+    {
+        visit.cut_off_since_unix_ms = Some(status.cut_off_since_unix_ms);
+        visit.rpc = visit.rpc.impatient();
+    }
     match answer(route, &visit, cache, body).await {
         Ok(answer) => answer,
         Err(problem) if login::is_missing(&problem) => login::ask(&visit, &problem),
-        Err(problem) => refusal(&problem),
+        Err(problem) => refusal(&problem, &visit.frame(None)),
     }
 }
 
@@ -142,7 +149,7 @@ async fn answer(
         Route::SignOut => return login::sign_out(visit).await,
         Route::JobAction(id, how) => return job::act(visit, id, how).await,
         Route::RemoveFiles(id) => return job::remove_files(visit, id).await,
-        Route::Resubmit(id) => return job::resubmit(visit, id).await,
+        Route::Resubmit(id) => return job::resubmit(visit, id, body).await,
         Route::Find => return Ok(layout::see_other(&found(visit.query.get("q").trim()))),
         Route::Queue if !visit.query.get("mine").is_empty() => return Ok(queue::mine(visit)),
         Route::Overview => {
@@ -176,14 +183,17 @@ async fn answer(
         Route::Services => own(cache.in_turn(visit, services::list(visit)).await?),
         Route::Service(name) => own(cache.in_turn(visit, services::show(visit, &name)).await?),
         Route::Usage => own(cache.in_turn(visit, usage::view(visit)).await?),
-        Route::Cluster => own(cache.in_turn(visit, cluster::view(visit)).await?),
+        Route::Cluster => {
+            let page = Page::of(cache.in_turn(visit, cluster::view(visit)).await?);
+            return Ok(page.answer(&visit.frame(None), &visit.parts.headers));
+        }
     };
-    Ok(page.answer(&visit.parts.headers))
+    Ok(page.answer(&visit.frame(cache.replicas.warning(visit).await), &visit.parts.headers))
 }
 
 /// A page that is not shared between users.
 fn own(view: View) -> Arc<Page> {
-    Arc::new(Page::of(&view))
+    Arc::new(Page::of(view))
 }
 
 /// The address of the job or task with this id, or else of the node with this name.
@@ -196,7 +206,7 @@ fn found(typed: &str) -> String {
     }
 }
 
-pub(crate) fn refusal(problem: &Problem) -> Response<Body> {
+pub(crate) fn refusal(problem: &Problem, frame: &Frame) -> Response<Body> {
     let title = if problem.status == StatusCode::NOT_FOUND { "Not found" } else { "Request failed" };
     let advice = proto::reason::find(&problem.reason).map(|reason| reason.advice);
     let main = html! {
@@ -207,7 +217,7 @@ pub(crate) fn refusal(problem: &Problem) -> Response<Body> {
         }
         p { a href="/" { "Back to the overview" } }
     };
-    Page::of(&View::still(title, Tab::None, main)).refusal(problem.status)
+    Page::of(View::still(title, Tab::None, main)).send(frame, problem.status)
 }
 
 #[cfg(test)]

@@ -61,9 +61,10 @@ pub(crate) fn of_task(array: u64, index: u32) -> String {
 }
 
 /// The download of a result.
-pub(crate) fn of_file(id: u64, attempt: u32, rank: u32, path: &str) -> String {
+pub(crate) fn of_file(id: u64, attempt: Option<u32>, rank: u32, path: &str) -> String {
     let path: Vec<String> = path.split('/').map(encoded).collect();
-    format!("/v1/jobs/{id}/files/{}?attempt={attempt}&rank={rank}", path.join("/"))
+    let attempt = attempt.map(|attempt| format!("attempt={attempt}&")).unwrap_or_default();
+    format!("/v1/jobs/{id}/files/{}?{attempt}rank={rank}", path.join("/"))
 }
 
 pub(crate) fn of_machine(name: &str) -> String {

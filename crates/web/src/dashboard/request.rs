@@ -2,9 +2,13 @@
 
 use axum::http::header::IF_NONE_MATCH;
 use axum::http::request::Parts;
+use proto::v1;
 use trust::PeerInfo;
 
+use super::layout::Frame;
 use super::query::Query;
+use super::{format, login};
+use crate::problem::Problem;
 use crate::rpc::RpcClient;
 use crate::state::Host;
 
@@ -16,6 +20,8 @@ pub(super) struct PageRequest<'a> {
     pub(super) rpc: RpcClient,
     pub(super) parts: Parts,
     pub(super) query: Query,
+    /// While the replica has no leader: the time of its state.
+    pub(super) cut_off_since_unix_ms: Option<i64>,
 }
 
 impl PageRequest<'_> {
@@ -25,6 +31,39 @@ impl PageRequest<'_> {
         let stated = || headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()).into());
         let proven = self.host.name_of(self.parts.extensions.get::<PeerInfo>(), headers);
         proven.or_else(|| stated().filter(|_| !self.host.is_secure())).filter(|name: &String| !name.is_empty())
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.cut_off_since_unix_ms.is_some()
+    }
+
+    /// Makes a read, which is given its mode, of the present state. Without a leader it reads what this replica has.
+    pub(super) async fn read_newest<T, F, Fut>(&self, call: F) -> Result<T, Problem>
+    where
+        T: Send + 'static,
+        F: Fn(RpcClient, i32) -> Fut + Sync,
+        Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
+    {
+        if !self.is_cut_off() {
+            match self.rpc.clone().impatient().read(|rpc| call(rpc, v1::ReadMode::Linearizable.into())).await {
+                Err(problem) if problem.status.is_server_error() => {}
+                answer => return answer,
+            }
+        }
+        self.rpc.clone().local().read(|rpc| call(rpc, v1::ReadMode::Stale.into())).await
+    }
+
+    /// `warning` is about the replicas, and gives way to that about this one's state.
+    pub(super) fn frame(&self, warning: Option<String>) -> Frame {
+        let user = self.user();
+        let outage = self.cut_off_since_unix_ms.map(|since| reports::overview::outage(since, format::now()));
+        Frame {
+            may_sign_out: user.is_some() && login::is_signed_in(self),
+            sign_in_next: if user.is_none() { Some(self.address().to_owned()) } else { None },
+            user,
+            cut_off_since_unix_ms: self.cut_off_since_unix_ms,
+            warning: outage.or(warning),
+        }
     }
 
     /// Whether the page's script sent this request as a refresh.

@@ -2,16 +2,17 @@
 
 mod ca_rotation;
 mod leases;
-pub mod quorum;
 pub mod restore_hold;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use api_model::view;
-use proto::{Client, Patience, Secret, names, reason, v1};
+use proto::{Client, Patience, Secret, names, v1};
+pub use reports::replicas::quorum;
+use reports::replicas::{self, StatusReplies, is_from_before, is_refused};
 
-use crate::connect::calls::{STATUS_TIMEOUT, leader_status, status_of};
+use crate::connect::calls::{STATUS_TIMEOUT, leader_status};
 use crate::connect::{address, client, client_with_token, runtime, servers, timeout};
 use crate::exit::{CONFLICT, FAILURE, Failure, Outcome, UNAVAILABLE};
 use crate::global::Global;
@@ -243,36 +244,21 @@ fn status(global: &Global, wanted: Option<usize>) -> Outcome {
     let first = client(global)?;
     let named = servers(global)?;
     let call_timeout = timeout(global).min(STATUS_TIMEOUT);
-    let found = runtime()?.block_on(async {
-        let mut found = all_statuses(&first, named, call_timeout).await;
-        // Behind a shared address, the replicas' own addresses may be unreachable and would use up the read's timeout.
-        found.iter().filter(|(_, reply)| reply.is_err()).for_each(|(address, _)| first.found_silent(address));
-        if quorum::has_leader_by_hearsay(&found) {
-            match is_led(&first, call_timeout).await {
-                true => ask_again(&first, &mut found, call_timeout).await,
-                false => quorum::forget_leader(&mut found),
-            }
-        }
-        found
-    });
+    let found = runtime()?.block_on(replicas::survey(&first, named, call_timeout, is_led(&first, call_timeout)));
     let answered = found.iter().filter(|(_, reply)| reply.is_ok()).count();
-    let newest = quorum::newest(&found);
     let heads = ["ADDRESS", "ROLE", "TERM", "COMMITTED", "APPLIED", "REVISION", "JOBS", "NODES", "NOTE"];
     output::rows(
         global.output,
         &heads,
-        found.iter().map(|(address, reply)| status_row(address, reply, newest, &found)).collect(),
+        found.iter().map(|(address, reply)| status_row(address, reply, &found)).collect(),
     );
     if answered == 0 {
         let refused = found.iter().filter_map(|(_, reply)| reply.as_ref().err()).find(|error| is_refused(error));
         return Err(refused.map_or_else(|| Failure::no_replica("no replica answered"), |error| error.clone().into()));
     }
     let is_secure = first.is_encrypted();
-    let (strangers, warning) =
-        (quorum::foreign_cluster_warnings(&found, is_secure), quorum::warning(&found, is_secure));
-    let learners = quorum::absent_learners(&found);
     let few = wanted.and_then(|wanted| quorum::fewer_than(wanted, &found, is_secure));
-    strangers.iter().chain(&warning).chain(&learners).chain(&few).for_each(|warning| eprintln!("{warning}"));
+    replicas::warnings(&found, is_secure).iter().chain(&few).for_each(|warning| eprintln!("{warning}"));
     let is_old = |(_, reply): &(_, Result<_, _>)| reply.as_ref().is_ok_and(|status| is_from_before(status, &found));
     let is_whole = || quorum::is_whole(&found) && few.is_none() && !found.iter().any(is_old);
     Ok(match wanted {
@@ -289,135 +275,26 @@ async fn is_led(client: &Client, call_timeout: Duration) -> bool {
     client.get_policy(v1::GetPolicyRequest::default()).await.is_ok()
 }
 
-/// The read may have waited for an election, so the replicas that answered may name another leader now.
-async fn ask_again(client: &Client, found: &mut StatusReplies, call_timeout: Duration) {
-    for (address, reply) in found.iter_mut().filter(|(_, reply)| reply.is_ok()) {
-        *reply = status_of(call_timeout, client, address).await;
-    }
-}
-
-async fn all_statuses(
-    client: &Client,
-    mut addresses: Vec<String>,
-    call_timeout: Duration,
-) -> Vec<(String, Result<v1::StatusReply, proto::Error>)> {
-    let mut found = Vec::new();
-    let (mut at, mut is_encrypted) = (0, client.is_encrypted());
-    while at < addresses.len() {
-        // All known replicas are asked at once, so a slow or silent one delays no other.
-        let queries: Vec<_> = addresses[at..]
-            .iter()
-            .map(|address| {
-                let (client, address) = (client.clone(), address.clone());
-                tokio::spawn(async move { (status_of(call_timeout, &client, &address).await, address) })
-            })
-            .collect();
-        at = addresses.len();
-        for query in queries {
-            let Ok((reply, address)) = query.await else { continue };
-            if let Ok(reply) = &reply {
-                let more = reply.members.iter().map(|member| member.api_addr.clone());
-                addresses.extend(more.filter(|address| !addresses.contains(address)).collect::<Vec<_>>());
-            }
-            found.push((address, reply));
-        }
-        if !std::mem::replace(&mut is_encrypted, client.is_encrypted()) && is_encrypted {
-            // The local replica has supplied the CA, so the others are now reachable over TLS.
-            for (address, reply) in found.iter_mut().filter(|(_, reply)| wants_tls(reply)) {
-                *reply = status_of(call_timeout, client, address).await;
-            }
-        }
-        if at == addresses.len() && found.iter().all(|(_, reply)| reply.is_err()) {
-            // No replica answers: ask those that an earlier command learned.
-            let others = client.servers().into_iter().filter(|other| !addresses.contains(other));
-            addresses.extend(others.collect::<Vec<_>>());
-        }
-    }
-    found
-}
-
-/// Whether the server responded but rejected this client.
-fn is_refused(error: &proto::Error) -> bool {
-    matches!(error, proto::Error::Refused { .. }) || trust::is_permanent_error(&error.to_string())
-}
-
-fn wants_tls(reply: &Result<v1::StatusReply, proto::Error>) -> bool {
-    reply.as_ref().is_err_and(|error| error.reason() == reason::TLS_NEEDED.name)
-}
-
 /// How long a majority has to answer: longer than an election takes.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
-type StatusReplies = [(String, Result<v1::StatusReply, proto::Error>)];
-
-/// Whether the cluster went on as another group without this replica: restored from a backup, or recovered from a
-/// survivor.
-fn is_from_before(status: &v1::StatusReply, found: &StatusReplies) -> bool {
-    let replies = found.iter().filter_map(|(_, reply)| reply.as_ref().ok());
-    let mut later = replies
-        .filter(|other| other.cluster_id == status.cluster_id && other.incarnation > status.incarnation)
-        .filter(|other| !other.members.is_empty())
-        .peekable();
-    // A replica that is still joining has no members.
-    !status.members.is_empty()
-        && later.peek().is_some()
-        && later.all(|other| other.members.iter().all(|member| member.replica_id != status.replica_id))
-}
-
-/// A replica that does not answer counts as down only if it belongs to the group.
-fn status_row(
-    address: &str,
-    reply: &Result<v1::StatusReply, proto::Error>,
-    newest: Option<&v1::StatusReply>,
-    found: &StatusReplies,
-) -> Row {
-    let members = newest.map(|reply| reply.members.as_slice()).unwrap_or_default();
-    let is_member = members.is_empty() || members.iter().any(|member| member.api_addr == address);
-    match reply {
-        Ok(status) => Row {
-            name: address.to_owned(),
-            cells: vec![
-                address.to_owned(),
-                status.role.clone(),
-                status.term.to_string(),
-                status.committed_index.to_string(),
-                status.applied_index.to_string(),
-                status.revision.to_string(),
-                status.live_jobs.to_string(),
-                status.nodes.to_string(),
-                match newest {
-                    Some(newest) if newest.cluster_id != status.cluster_id => "OTHER CLUSTER".to_owned(),
-                    _ if is_from_before(status, found) => {
-                        "belongs to the group before the recovery: stop it and delete its directory".to_owned()
-                    }
-                    _ if status.disk_full => "DISK FULL: it resumes automatically once you free some space".to_owned(),
-                    _ if status.role == "LEADER" && !quorum::is_at_work(found) => "has no quorum".to_owned(),
-                    _ => String::new(),
-                },
-            ],
-            json: view::to_json(view::ReplicaStatus::new(address, status)),
-        },
-        Err(error) => {
-            let (role, note) = match error {
-                _ if !is_member => {
-                    ("NO MEMBER", "no replica of the cluster has this address: remove it from --server".to_owned())
-                }
-                _ if is_refused(error) => ("REFUSES", error.to_string()),
-                proto::Error::Unreachable(why) => ("DOWN", why.clone()),
-                _ => ("DOWN", error.to_string()),
-            };
-            Row {
-                name: address.to_owned(),
-                cells: [address, role, "", "", "", "", "", "", &note].map(str::to_owned).to_vec(),
-                json: serde_json::json!({
-                    "address": address,
-                    "role": "DOWN",
-                    "member": is_member,
-                    "error": error.to_string(),
-                }),
-            }
+fn status_row(address: &str, reply: &Result<v1::StatusReply, proto::Error>, found: &StatusReplies) -> Row {
+    let (role, note) = replicas::role_and_note(address, reply, found);
+    let mut cells = vec![address.to_owned(), role];
+    let json = match reply {
+        Ok(status) => {
+            let v1::StatusReply { term, committed_index, applied_index, revision, live_jobs, nodes, .. } = status;
+            cells.extend([term, committed_index, applied_index, revision, live_jobs, nodes].map(u64::to_string));
+            view::to_json(view::ReplicaStatus::new(address, status))
         }
-    }
+        Err(error) => {
+            cells.resize(8, String::new());
+            let member = replicas::is_member(address, found);
+            serde_json::json!({ "address": address, "role": "DOWN", "member": member, "error": error.to_string() })
+        }
+    };
+    cells.push(note);
+    Row { name: address.to_owned(), cells, json }
 }
 
 fn print_members(members: &[v1::Member], format: output::Format) {

@@ -3,6 +3,7 @@
 
 use std::process::ExitCode;
 
+use api_model::sweep::{self, Sweep};
 use futures::{StreamExt, stream};
 use proto::{Client, v1};
 use vocabulary::JobState;
@@ -10,14 +11,13 @@ use vocabulary::JobState;
 use super::control::{self, Verb};
 use crate::agents::signal;
 use crate::array::{label, nth_of};
-use crate::connect::calls::{known, read_mode};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{CONFLICT, FAILURE, Failure, NOT_ALLOWED, Outcome};
 use crate::global::Global;
 use crate::output::humanize::{signal_name, signal_number};
 use crate::output::{self, Format};
-use crate::selectors::{Jobs, Target, each_page};
+use crate::selectors::{Jobs, Target, each_page, job_with_reruns};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -83,16 +83,17 @@ async fn running(client: &Client, target: Target) -> Result<Vec<v1::Job>, Failur
         Target::Job(job) => (job.to_string(), job.resolve(client).await?, None),
         Target::Tasks(some) => (some.to_string(), some.array.number(), Some(some.ranges)),
     };
-    let request = v1::GetJobRequest { job_id, read: read_mode(false) };
-    let job = client.get_job(request).await.map_err(|error| known(error, job_id))?;
+    let job = job_with_reruns(client, job_id).await?;
     let mut jobs = Vec::new();
     if job.array.is_some() {
-        let ids = vec![v1::IdRange { first: job_id, last: job_id }];
+        let members = sweep::reruns(&job).iter().map(|rerun| rerun.job_id).chain([job_id]);
+        let ids = members.map(|id| v1::IdRange { first: id, last: id }).collect();
         let request =
             v1::ListJobsRequest { filter: Some(v1::JobFilter { ids, ..Default::default() }), ..Default::default() };
+        let sweep = Sweep::new(job);
         let is_named = |task: &v1::Job| {
-            task.array_job_id == job_id
-                && ranges.as_ref().is_none_or(|ranges| nth_of(ranges, task.array_index).is_some())
+            let index = sweep.index_of(task);
+            index.is_some_and(|index| ranges.as_ref().is_none_or(|ranges| nth_of(ranges, index).is_some()))
         };
         each_page(client, request, |page| {
             jobs.extend(page.into_iter().filter(|task| is_named(task)));

@@ -320,7 +320,7 @@ async fn name(client: &Client, job: JobRef) -> String {
     if job.array().is_some() {
         return job.to_string();
     }
-    let request = v1::GetJobRequest { job_id: job.number(), read: v1::ReadMode::Stale.into() };
+    let request = v1::GetJobRequest { job_id: job.number(), read: v1::ReadMode::Stale.into(), with_reruns: false };
     let task = client.get_job(request).await.ok().as_ref().and_then(array::task);
     task.map_or_else(|| job.to_string(), |task| format!("{job} ({task})"))
 }
@@ -375,7 +375,7 @@ async fn steer(
     is_bulk: bool,
 ) -> Result<(u64, Option<String>), Failure> {
     let job_id = job.resolve(client).await?;
-    let look = async || client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.unwrap_or_default();
+    let look = async || client.get_job(v1::GetJobRequest::of_sweep(job_id)).await.unwrap_or_default();
     let before = if verb == Verb::Release { look().await } else { v1::Job::default() };
     if is_bulk && lacks_checkpoint(&before) {
         let failure = Failure::new(crate::exit::CONFLICT, format!("job {job} has no reachable copy of its checkpoint"));

@@ -13,7 +13,7 @@ async fn holds_of(client: &Client, target: &Target) -> Option<Vec<String>> {
         Target::Job(job) => (job.resolve(client).await.ok()?, None),
         Target::Tasks(some) => (some.array.number(), Some(&some.ranges)),
     };
-    let job = client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.ok()?;
+    let job = client.get_job(v1::GetJobRequest::of_sweep(job_id)).await.ok()?;
     let is_named = |indexes: &[v1::IndexRange]| {
         indexes.is_empty() || ranges.is_none_or(|ranges| !crate::array::intersection(indexes, ranges).is_empty())
     };

@@ -3,6 +3,8 @@
 use std::pin::pin;
 use std::process::ExitCode;
 
+use api_model::sweep::Sweep;
+use api_model::tasks::Task;
 use futures::stream::{self, StreamExt};
 use proto::v1;
 
@@ -11,14 +13,14 @@ use crate::agents::logs::{has_not_started, stream_job};
 use crate::agents::output_files::{PrintedOffsets, unread};
 use crate::agents::source::{OutputSelector, check_rank, has_writers};
 use crate::agents::step_tasks::TaskSelector;
-use crate::array::{indexes, intersection, join, never_started, nth_of, unstarted, without};
+use crate::array::{difference, indexes, intersection, join, never_started, unstarted, without};
 use crate::commands::services;
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome, sentence};
 use crate::global::Global;
 use crate::messages::outcome::failed_rank;
-use crate::selectors::{JobOrService, JobRef, JobSelector};
+use crate::selectors::{JobOrService, JobRef, JobSelector, job_with_reruns};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -124,18 +126,19 @@ async fn print(follower: &Follower, word: JobSelector, task: Option<TaskSelector
 /// Prints these tasks of an array: one after the other, or side by side if they are followed. Each is tried; the exit code
 /// is the first failure's.
 async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange], which: OutputSelector) -> Outcome {
-    let all = array.spec.as_ref().and_then(|spec| spec.array.clone()).unwrap_or_default().ranges;
-    let mut absent = never_started(array);
+    let sweep = &Sweep::new(job_with_reruns(&follower.client, array.id).await?);
+    let array = sweep.array();
+    let mut absent = difference(&never_started(array), &sweep.replaced());
     if !which.follow {
         absent.extend(unstarted(array));
         absent.sort_unstable_by_key(|range| range.first);
         join(&mut absent);
     }
     let there = named.iter().flat_map(|range| without(*range, &absent)).flat_map(|range| range.first..=range.last);
+    let there = there.filter_map(|index| sweep.task(index));
     let printed = &PrintedOffsets::default();
-    let one = |index: u32| {
-        let id = array.id + 1 + u64::from(nth_of(&all, index).unwrap_or_default());
-        let task = Some(JobRef::from_id(array.id).task(index));
+    let one = |Task { id, array, index, is_lone }| {
+        let task = Some(if is_lone { JobRef::from_id(id) } else { JobRef::from_id(array).task(index) });
         async move { (index, stream_job(follower, id, OutputSelector { task, ..which }, Some(printed)).await) }
     };
     let mut ends =

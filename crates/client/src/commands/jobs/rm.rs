@@ -17,7 +17,7 @@ use crate::selectors::{EndedJobs, JobSelector, bulk, each_page, none_named, span
 /// Arguments of `ares rm`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// One job by ID, name or `last`; an array; or some of its tasks (17_0-3). With filters, also a range (40-60)
+    /// One job by ID, name or `last`; an array with its reruns; or some of its tasks (17_0-3). With filters, also a range (40-60)
     #[arg(value_name = "JOB")]
     job: Option<JobSelector>,
     /// Files or directories, relative to the job's or each task's directory [default: all of the job's files]
@@ -64,11 +64,7 @@ async fn remove_one(client: &Client, job: JobSelector, mut paths: Vec<String>, f
     if paths.is_empty() {
         paths.push(EVERYTHING.to_owned());
     }
-    let is_named = job.name().is_some();
     let (job_id, ranges) = job.resolve_one(client).await?;
-    if is_named {
-        refuse_rerun(client, job_id).await?;
-    }
     let subject = if ranges.is_some() { "the selected tasks of array" } else { "job" };
     // An empty list would mean the whole array.
     if ranges.as_ref().is_some_and(Vec::is_empty) {
@@ -175,16 +171,6 @@ fn print_remainder(Remainder { warnings, deleting, unreachable }: &Remainder) {
     if !unreachable.is_empty() {
         eprintln!("These nodes are unreachable, and delete the files when they return: {}.", spans(unreachable));
     }
-}
-
-/// Other commands read an array's name as the array with its reruns. Removing only the newest of them would surprise.
-async fn refuse_rerun(client: &Client, job_id: u64) -> Result<(), Failure> {
-    let job = client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await?;
-    if job.array.is_none() || job.again_of == 0 {
-        return Ok(());
-    }
-    let what = format!("this name means array {} and its rerun {job_id}", job.again_of);
-    Err(Failure::usage(what).advise("remove each by its ID"))
 }
 
 /// The general advice for these reasons points to the queue, where a finished job is not.

@@ -73,14 +73,18 @@ pub fn run(args: Args, global: Global) -> Outcome {
     if let Some(part) = part {
         return runtime()?.block_on(async {
             let job_id = named.resolve(&client).await?;
-            let job = client.get_job(v1::GetJobRequest { job_id, read }).await.map_err(|error| known(error, job_id))?;
+            let job = client
+                .get_job(v1::GetJobRequest { job_id, read, with_reruns: false })
+                .await
+                .map_err(|error| known(error, job_id))?;
             output::data(&part.text(&job)?);
             Ok(ExitCode::SUCCESS)
         });
     }
     let (job, ran, output, uses, steps, more) = runtime()?.block_on(async {
         let job_id = named.resolve(&client).await?;
-        let job = client.get_job(v1::GetJobRequest { job_id, read }).await.map_err(|error| known(error, job_id))?;
+        let request = v1::GetJobRequest { job_id, read, with_reruns: true };
+        let job = client.get_job(request).await.map_err(|error| known(error, job_id))?;
         let ran = if global.output == Format::Name { None } else { run_time::attempt_times(&client, &job).await };
         let follower = Follower::new(&client, &global);
         let (output, uses, steps) = match global.output {
@@ -108,9 +112,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             more.extend(unreachable_nodes::lines(&client, &job).await);
             more.extend(partners::staleness_warning(&client, &job).await.map(|detail| ("Partner", detail)));
             more.extend(failed_tasks::first_unstarted(&client, &job).await.map(|detail| ("Not run", detail)));
-            let later = failed_tasks::later(&client, &job).await;
-            let later = later.unwrap_or_else(|failure| Some(format!("unknown: {}", failure.message)));
-            more.extend(later.map(|later| ("Rerun as", later)));
+            more.push(("Rerun as", view::describe_reruns(&job)));
             let is_readable = job.array.is_some() && job.details_for.is_empty();
             more.extend(is_readable.then(|| ("Tasks", format!("ares show {} --tasks compares them", job.id))));
             let tasks = failed_tasks::lines(&client, &job).await;
@@ -198,6 +200,7 @@ fn print_state(job: &v1::Job, name: &str) {
     let id = if job.array_job_id == 0 { job.id.to_string() } else { format!("{}, job {}", array::label(job), job.id) };
     line("Job", &format!("{id} ({name})"));
     line("State", &state);
+    line("Hold", view::describe_hold(job).unwrap_or_default());
     line("Warning", &view::stall_warning(job, jiff::Timestamp::now().as_millisecond()).unwrap_or_default());
     if let Some(progress) = &job.array {
         line("Array", &array::summary(progress));
@@ -230,7 +233,7 @@ fn print_state(job: &v1::Job, name: &str) {
 /// Prints the job's request.
 fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     let is_persist_off = api_model::request::site_defaults::is_persist_off(&spec);
-    let partitions = spec.listed_partitions();
+    let partitions = job.shown_partitions();
     let v1::JobSpec {
         name: _,
         priority,
@@ -449,6 +452,7 @@ fn print_attempts(job: &v1::Job) {
         line("  used", &used(job, attempt));
         line("  warning", &out_of_memory::killed(attempt).unwrap_or_default());
     }
+    view::Efficiency::of(job).iter().flat_map(view::Efficiency::lines).for_each(|(name, value)| line(&name, &value));
     if let Some(result) = &job.result {
         line("Result", &ended(job, result));
     }

@@ -157,7 +157,7 @@ impl Submission<'_> {
                 }
                 tell(job_id, &job_id.to_string())?;
                 if why.as_ref().is_some_and(|why| why.state == JobState::Skipped) {
-                    let request = v1::GetJobRequest { job_id, read: read_mode(false) };
+                    let request = v1::GetJobRequest::of(job_id);
                     self.client.get_job(request).await.iter().for_each(outcome::report_job_end);
                     return Ok(ExitCode::SUCCESS);
                 }

@@ -6,28 +6,27 @@ use api_model::sweep::Sweep;
 use api_model::tasks;
 use api_model::view::{self, Clock, TaskRow};
 use proto::{Client, v1};
-use web::task_table::{self, Column, Field, Order};
+use reports::task_table::{self, Column, Field, Order};
 
 use crate::agents::source::{connect_by_name, readable};
 use crate::array::{self, indexes, join};
-use crate::connect::calls::{known, read_mode};
+use crate::connect::calls::known;
 use crate::exit::{Failure, NOT_ALLOWED, Outcome, UNAVAILABLE};
 use crate::global::Global;
 use crate::output::progress::{Progress, bar};
 use crate::output::{self, RequestedFormat, Row, spreadsheet};
-use crate::selectors::{JobSelector, read_sweep};
+use crate::selectors::{JobSelector, job_with_reruns};
 
 /// Longer cells are cut in a table, but not in CSV and JSON.
 const MAX_CELL_CHARS: usize = 100;
 
 pub(super) async fn print(client: &Client, word: JobSelector, sort: Option<&str>, global: &Global) -> Outcome {
-    let (job_id, selected) = word.resolve_to_read(client).await?;
-    let request = v1::GetJobRequest { job_id, read: read_mode(false) };
-    let array = client.get_job(request).await.map_err(|error| known(error, job_id))?;
+    let (job_id, selected) = word.resolve_one(client).await?;
+    let array = job_with_reruns(client, job_id).await?;
     check(&array)?;
     let selected = selected.unwrap_or_else(|| tasks::ranges(&array).to_vec());
     array::check_task_count(&array, &selected)?;
-    let mut rows = read(client, &read_sweep(client, array).await?, &selected).await?;
+    let mut rows = read(client, &Sweep::new(array), &selected).await?;
     let columns = task_table::columns(&rows);
     let unread = unread(job_id, &rows);
     if let Some(sort) = sort {

@@ -7,8 +7,9 @@ use api_model::request::update::Field;
 use proto::{Client, v1};
 use serde_json::json;
 use vocabulary::Cause;
+use vocabulary::JobState;
 
-use crate::connect::calls::{known, read_mode};
+use crate::connect::calls::known;
 use crate::connect::feature_level::require_level_of;
 use crate::connect::{client, run_time, runtime, user};
 use crate::exit::{Failure, Outcome};
@@ -245,7 +246,12 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
 /// Reports the job's new values. The update has succeeded even if these calls fail.
 async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
     let Ok(job_id) = job.resolve(client).await else { return };
-    let Ok(now) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { return };
+    let Ok(mut now) = client.get_job(v1::GetJobRequest::of_sweep(job_id)).await else { return };
+    // The first array of a sweep may have ended, and then keeps its values.
+    if let Some(rerun) = api_model::sweep::reruns(&now).iter().rfind(|it| !JobState::parse(&it.state).has_ended()) {
+        let Ok(rerun) = client.get_job(v1::GetJobRequest::of(rerun.job_id)).await else { return };
+        now = rerun;
+    }
     if let Some(spec) = &now.spec {
         asks(job, spec, to).iter().for_each(|line| eprintln!("{line}"));
     }

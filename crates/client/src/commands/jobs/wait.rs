@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use proto::{Client, v1};
 use vocabulary::JobState;
 
-use crate::array::{all_indexes, label};
+use crate::array::label;
 use crate::connect::calls::tasks_that_ended;
 use crate::connect::follow::{Follower, seen_until_ended};
 use crate::connect::{client, runtime};
@@ -138,12 +138,12 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
             return None;
         }
         let tasks = tasks_that_ended(client, job.id, &FAILED).await.ok()?;
-        if let Some(message) = failed_tasks::unstarted(client, job.id, tasks.first()?.first).await {
+        if let Some(message) = failed_tasks::unstarted(client, job, tasks.first()?.first).await {
             return Some(format!("The first task that failed is {message}."));
         }
         let which = if tasks.len() > MAX_LISTED_RANGES { "the first failed tasks" } else { "failed tasks" };
-        let tasks = all_indexes(&tasks[..tasks.len().min(MAX_LISTED_RANGES)]);
-        return Some(format!("ares logs -n 20 {}_{tasks} shows the last output of {which}{}.", job.id, caveat(job)));
+        let tasks = failed_tasks::selector(job, &tasks[..tasks.len().min(MAX_LISTED_RANGES)]);
+        return Some(format!("ares logs -n 20 {tasks} shows the last output of {which}{}.", caveat(job)));
     }
     let has_failed = FAILED.contains(&JobState::parse(&job.result.as_ref()?.outcome));
     // Another rank than the first is named with the job's end.
@@ -162,7 +162,7 @@ async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Form
             false if is_for_people => tell_wait(job, &mut last),
             false => {}
         };
-        let job = seen_until_ended(follower, job_id, false, see).await?;
+        let job = seen_until_ended(follower, v1::WatchJobRequest::of_sweep(job_id), see).await?;
         match format {
             output::Format::Json => ended.push(view::to_json(view::Job::new(&job))),
             output::Format::Jsonl if is_read => {

@@ -2,10 +2,11 @@
 
 use std::process::ExitCode;
 
+use api_model::sweep::Sweep;
 use api_model::view;
 use proto::{Client, v1};
+use reports::diagnosis::sweep;
 use vocabulary::JobState;
-use web::diagnosis::sweep;
 
 use crate::agents::source::{connect_by_name, readable};
 use crate::array::label;
@@ -119,9 +120,12 @@ async fn explain_job(client: &Client, job_id: u64, stale: bool, format: Format) 
     let why = client.why_job(request).await.map_err(|error| known(error, job_id))?;
     let estimates = partners::fetch_estimates(client, &why).await;
     let mut more = partners::lines(&estimates, why.now_unix_ms);
-    let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(stale) }).await.unwrap_or_default();
+    let job = client
+        .get_job(v1::GetJobRequest { job_id, read: read_mode(stale), with_reruns: true })
+        .await
+        .unwrap_or_default();
     // A permit for the logs needs a leader.
-    let is_wanted = format != Format::Name && !stale && web::diagnosis::applies(&job);
+    let is_wanted = format != Format::Name && !stale && reports::diagnosis::applies(&job);
     let found = if is_wanted { diagnose(client, &job).await } else { Ok(None) };
     let has_error = matches!(&found, Ok(Some(found)) if found.first_error.is_some());
     if format == Format::Table && why.code.is_empty() {
@@ -172,9 +176,9 @@ pub(super) async fn diagnose(client: &Client, job: &v1::Job) -> Result<Option<vi
     if job.array.is_some() {
         let failed = tasks_that_ended(client, job.id, &sweep::OUTCOMES).await?;
         let fetch = |id| async move { readable(client, id).await.ok() };
-        return Ok(Some(sweep::diagnose(&job, &failed, fetch, &connect).await));
+        return Ok(Some(sweep::diagnose(&Sweep::new(job), &failed, fetch, &connect).await));
     }
-    Ok(web::diagnosis::diagnose(&job, &connect).await)
+    Ok(reports::diagnosis::diagnose(&job, &connect).await)
 }
 
 /// How a job ended, and the command that prints its output. A diagnosis names its own, which may be for another rank.

@@ -3,7 +3,6 @@
 use api_model::view::{self, spelled};
 use proto::{Client, v1};
 
-use crate::connect::calls::read_mode;
 use crate::exit::Failure;
 use crate::messages::resources::describe_shape;
 use crate::messages::why::row;
@@ -73,7 +72,7 @@ pub(super) async fn show(client: &Client, name: &ServiceName, format: Format) ->
         Format::Table => {
             println!("{}", summary(&service));
             if let Some(job_id) = service.waiting_job
-                && let Ok(job) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await
+                && let Ok(job) = client.get_job(v1::GetJobRequest::of(job_id)).await
                 && !job.reason.is_empty()
             {
                 println!("{}", row("Waiting", &format!("job {job_id}: {}", job.reason)));

@@ -1,7 +1,6 @@
 //! Commands that show the queue, past jobs and usage.
 
 pub mod history;
-pub mod open;
 pub mod queue;
 pub mod report;
 pub mod top;

@@ -12,9 +12,9 @@ use crate::problem::Problem;
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(crate) struct FilterParams {
-    /// Only this user's jobs.
+    /// Only the jobs of these users, separated by commas.
     user: Option<String>,
-    /// Only this tenant's jobs, excluding its subtenants.
+    /// Only the jobs of these tenants, separated by commas, and not of their subtenants.
     tenant: Option<String>,
     /// Only jobs with this name; * is a wildcard.
     name: Option<String>,
@@ -46,11 +46,11 @@ impl FilterParams {
             return Err(Problem::invalid_field("user", format!("{user:?} cannot be combined with mine")));
         }
         let is_of_ended = self.state.is_empty() && (since > 0 || until > 0);
-        let one = |value: &Option<String>| value.iter().cloned().collect();
+        let list = |value: &Option<String>| value.iter().flat_map(|it| it.split(',')).map(str::to_owned).collect();
         Ok(v1::JobFilter {
-            users: if self.mine { vec![listed_name(caller)] } else { one(&self.user) },
-            tenants: one(&self.tenant),
-            names: one(&self.name),
+            users: if self.mine { vec![listed_name(caller)] } else { list(&self.user) },
+            tenants: list(&self.tenant),
+            names: self.name.iter().cloned().collect(),
             states: if is_of_ended { JobState::names(&JobState::OUTCOMES) } else { self.state.clone() },
             labels: self.label.clone(),
             since_unix_ms: since,

@@ -34,7 +34,10 @@ pub(super) async fn resolve(
         };
         let indexes = job_inputs::selected_indexes(&input, &source, None, reader);
         match indexes.map_err(|what| Problem::invalid_field(FIELD, what))? {
-            Some(indexes) => resolved.extend(job_inputs::of_tasks(&Sweep::read(rpc, source).await?, &indexes, &input)),
+            Some(indexes) => {
+                let succeeded = fetch::ended_tasks(rpc, source.id, &[vocabulary::JobState::Succeeded]).await?.ranges;
+                resolved.extend(job_inputs::of_tasks(&Sweep::new(source), &succeeded, &indexes, &input));
+            }
             None => resolved.push(input.into()),
         }
     }

@@ -126,7 +126,7 @@ pub(super) async fn show(
 
 /// Returns the job when it ends, or its current state at `until`.
 async fn wait_for_end(rpc: &RpcClient, id: u64, until: Instant) -> Result<v1::Job, Problem> {
-    let request = v1::WatchJobRequest { job_id: id, output: false };
+    let request = v1::WatchJobRequest::of_sweep(id);
     while Instant::now() < until {
         let mut updates = rpc.read(|rpc| async move { rpc.jobs().watch_job(request).await }).await?;
         loop {
@@ -145,11 +145,12 @@ async fn wait_for_end(rpc: &RpcClient, id: u64, until: Instant) -> Result<v1::Jo
 
 pub(super) async fn why(cx: Context, Params(JobPath { id }): Params<JobPath>) -> Result<Json<view::Why>, Problem> {
     let mut why = view::Why::new(&explain(&cx.rpc, id).await?);
+    let job = fetch::job(&cx.rpc, id).await?;
     if why.code.is_none() {
-        why.ended = fetch::job(&cx.rpc, id).await.ok().as_ref().and_then(view::describe_end);
+        why.ended = view::describe_end(&job);
     }
     let _permit = cx.state.stream_permit()?;
-    Ok(Json(view::Why { diagnosis: crate::diagnosis::for_caller(&cx.rpc, &*cx.state.host, id).await, ..why }))
+    Ok(Json(view::Why { diagnosis: crate::evidence::diagnose(&cx.rpc, &*cx.state.host, &job).await, ..why }))
 }
 
 pub(crate) async fn explain(rpc: &RpcClient, id: u64) -> Result<v1::Why, Problem> {
@@ -193,7 +194,11 @@ pub(super) async fn preview(cx: Context, JsonBody(job, raw): JsonBody<JobRequest
     Ok(Json(view::Why::new(&why)))
 }
 
-async fn submit_request(cx: &Context, job: JobRequest, raw: &RawBody) -> Result<v1::SubmitJobRequest, Problem> {
+pub(super) async fn submit_request(
+    cx: &Context,
+    job: JobRequest,
+    raw: &RawBody,
+) -> Result<v1::SubmitJobRequest, Problem> {
     let mut job = job_spec(&cx.rpc, job, &raw.text).await?;
     job.explicit_options = explicit_options(&|field| raw.json.get(field).is_some());
     let header = |name: &str| cx.headers.get(name).and_then(|value| value.to_str().ok());

@@ -5,6 +5,7 @@ pub(super) mod filter;
 pub(super) mod inputs;
 pub(crate) mod job;
 mod kill;
+mod names;
 mod queue;
 pub(crate) mod resubmit;
 pub(super) mod submission;
@@ -39,7 +40,11 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Predict when and where a job would start, without submitting it")
             .with_user(),
         Operation::new(Method::GET, "/v1/jobs/{id}", "showJob", job::show)
-            .summary("Get a job, optionally waiting for it to end"),
+            .summary("Get a job, optionally waiting for it to end")
+            .description("An array has the state and the counts of its sweep, which includes its reruns."),
+        Operation::new(Method::GET, "/v1/job-names/{name}", "findJob", names::find)
+            .summary("Find the ID of a job or task by a word that commands take, such as tune, tune_2 or 17_2")
+            .with_user(),
         Operation::new(Method::GET, "/v1/jobs/{id}/why", "whyJob", job::why)
             .summary("Explain why a job is pending or failed, or what its ranks are doing"),
         Operation::new(Method::POST, "/v1/jobs/{id}/cancel", "cancelJob", act(JobAction::Cancel))
@@ -66,12 +71,12 @@ pub(super) fn operations() -> Vec<Operation> {
             .optional_body()
             .status(200, "No new jobs: nothing matched, or the idempotency key was already used"),
         Operation::new(Method::GET, "/v1/jobs/{id}/tasks", "endedTasks", tasks::ended)
-            .summary("List an array's finished tasks"),
+            .summary("List an array's finished tasks; one that was rerun counts as its rerun does"),
         Operation::new(Method::GET, "/v1/jobs/{id}/tasks/{index}", "showTask", tasks::show)
             .summary("Get an array task by index")
             .description("Each task is a job: task n of array A, counting from 0, has the ID A + 1 + n."),
         Operation::new(Method::GET, "/v1/jobs/{id}/reruns", "taskReruns", tasks::reruns)
-            .summary("List the reruns that replace an array's unsuccessful tasks in its table and as an input"),
+            .summary("List the reruns that stand for an array's unsuccessful tasks"),
         Operation::new(Method::POST, "/v1/jobs/{id}/cancel-tasks", "cancelTasks", tasks::cancel)
             .summary("Cancel array tasks, whether or not they have started")
             .idempotent(),

@@ -1,7 +1,8 @@
 //! Runs an ended job, or some tasks of an array, again as new jobs.
 
-use api_model::request::Dependency;
-use api_model::tasks::{intersection, join};
+use api_model::request::{Dependency, JobRequest};
+use api_model::sweep::Sweep;
+use api_model::tasks::{intersection, union};
 use bytes::Bytes;
 use proto::named::id_of;
 use proto::{error, reason, v1};
@@ -11,9 +12,9 @@ use vocabulary::JobState;
 use vocabulary::array::MAX_RANGES;
 
 use super::submission::as_sent;
-use super::{fetch, tasks};
+use super::{fetch, inputs, job, tasks};
 use crate::api::params::{JobPath, MAX_DURATION_MS};
-use crate::extract::{Context, JsonBody, Params};
+use crate::extract::{Context, JsonBody, Params, RawBody};
 use crate::problem::Problem;
 use crate::response::Created;
 use crate::rpc::{RpcClient, call};
@@ -44,6 +45,8 @@ pub(crate) struct Resubmission {
     /// Resume even if `after` gives the job other inputs, or if it succeeded and persists only by default. Refused if
     /// there is no checkpoint or persistent directory.
     resume: bool,
+    /// A whole submission to run in place of the old job's, such as one with fixed code. Its array is ignored.
+    job: Option<JobRequest>,
 }
 
 impl Resubmission {
@@ -58,11 +61,12 @@ impl Resubmission {
         id: u64,
         user: &str,
         first_id: Bytes,
+        new_job: Option<Box<v1::JobSpec>>,
         sent: &serde_json::Value,
     ) -> Result<Vec<v1::SubmitJobReply>, Problem> {
-        let (job_id, parts) = self.parts(rpc, &fetch::job(rpc, id).await?).await?;
+        let parts = self.parts(rpc, &fetch::job(rpc, id).await?).await?;
         let mut submitted: Vec<v1::SubmitJobReply> = Vec::new();
-        for (nth, ranges) in parts.into_iter().enumerate() {
+        for (nth, (job_id, ranges)) in parts.into_iter().enumerate() {
             // Derive the other arrays' request IDs, so that a retry is idempotent.
             let further = id_of(user, &format!("{}/{nth}", proto::request_text(&first_id)));
             let request = v1::ResubmitJobRequest {
@@ -75,7 +79,8 @@ impl Resubmission {
                 after: self.after.iter().map(v1::After::from).collect(),
                 afresh: self.afresh,
                 resume: self.resume,
-                job: None,
+                is_new_job: new_job.is_some(),
+                job: new_job.clone(),
             };
             let reply = rpc.change(call!(jobs, resubmit_job, request)).await.map_err(|problem| {
                 let mut problem = as_sent(problem, sent);
@@ -100,13 +105,10 @@ impl Resubmission {
         }
     }
 
-    /// The ID to resubmit, and each new job's indexes.
-    async fn parts(&self, rpc: &RpcClient, job: &v1::Job) -> Result<(u64, Vec<Vec<v1::IndexRange>>), Problem> {
-        let mut named = tasks::parse_ranges(&self.indexes)?;
-        named.sort_unstable_by_key(|range| range.first);
-        join(&mut named);
+    /// For each new job: the ID to resubmit, and for an array its indexes.
+    async fn parts(&self, rpc: &RpcClient, job: &v1::Job) -> Result<Vec<(u64, Vec<v1::IndexRange>)>, Problem> {
         if job.array.is_some() {
-            return Ok((job.id, self.tasks(rpc, job.id, &named).await?));
+            return self.parts_of_sweep(rpc, job).await;
         }
         if !self.indexes.is_empty() {
             return Err(Problem::invalid_field("indexes", format!("job {} is not an array", job.id)));
@@ -115,46 +117,70 @@ impl Resubmission {
             let what = format!("job {} has not ended: it is {}", job.id, job.state);
             return Err(error::refusal(reason::CONFLICT, what).into());
         };
-        Ok(match job.array_job_id {
-            _ if !self.selects(JobState::parse(&result.outcome)) => (job.id, Vec::new()),
-            0 => (job.id, vec![Vec::new()]),
-            // A task that never started has no record of its own.
-            array => (array, vec![vec![v1::IndexRange { first: job.array_index, last: job.array_index }]]),
-        })
+        Ok(if self.selects(JobState::parse(&result.outcome)) { vec![(job.id, Vec::new())] } else { Vec::new() })
     }
 
-    /// `named` is empty for all tasks.
-    async fn tasks(
+    /// Chosen tasks go on from the job that stands for each. Without any choice, the array itself is repeated.
+    async fn parts_of_sweep(
         &self,
         rpc: &RpcClient,
-        array: u64,
-        named: &[v1::IndexRange],
-    ) -> Result<Vec<Vec<v1::IndexRange>>, Problem> {
+        array: &v1::Job,
+    ) -> Result<Vec<(u64, Vec<v1::IndexRange>)>, Problem> {
+        let named = union(tasks::parse_ranges(&self.indexes)?);
         let outcomes: Vec<_> = JobState::OUTCOMES.into_iter().filter(|outcome| self.selects(*outcome)).collect();
-        let ended = fetch::ended_tasks(rpc, array, &outcomes).await?;
-        let chosen = if named.is_empty() { ended.ranges } else { intersection(named, &ended.ranges) };
+        let with_reruns = self.failed || self.cancelled || !named.is_empty();
+        let outcomes = JobState::names(&outcomes);
+        let request = v1::ListTasksRequest { array_job_id: array.id, outcomes, with_reruns, ..Default::default() };
+        let ended = rpc.read(call!(jobs, list_tasks, request)).await?;
+        let chosen = if named.is_empty() { ended.ranges } else { intersection(&named, &ended.ranges) };
         if chosen.len() > MAX_RANGES * MAX_ARRAYS || ended.more {
             let most = MAX_RANGES * MAX_ARRAYS;
             let what = format!("these tasks span more than {most} ranges: select fewer with indexes");
             return Err(error::refusal(reason::TOO_LARGE, what).into());
         }
-        Ok(chosen.chunks(MAX_RANGES).map(<[_]>::to_vec).collect())
+        let sweep = if with_reruns { array.sweep.clone() } else { None };
+        let mut parts = Vec::new();
+        for part in Sweep::new(v1::Job { sweep, ..array.clone() }).parts(&chosen) {
+            if part.is_lone_task {
+                parts.push((part.job_id, Vec::new()));
+            } else {
+                parts.extend(part.indexes.chunks(MAX_RANGES).map(|ranges| (part.job_id, ranges.to_vec())));
+            }
+        }
+        Ok(parts)
     }
 }
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Resubmitted {
-    /// The new jobs: one array per 64 index ranges.
+    /// The new jobs: one array per 64 index ranges. A task that was requested by its own ID becomes an ordinary job.
     submitted: Vec<u64>,
 }
 
 pub(super) async fn resubmit(
     cx: Context,
     Params(JobPath { id }): Params<JobPath>,
-    JsonBody(options, raw): JsonBody<Resubmission>,
+    JsonBody(mut options, raw): JsonBody<Resubmission>,
 ) -> Result<Created<Resubmitted>, Problem> {
-    let submitted = options.submit(&cx.rpc, id, &cx.user, cx.request_id()?, &raw.json).await?;
+    let request_id = cx.request_id()?;
+    let mut new_job = None;
+    if let Some(job) = options.job.take() {
+        new_job = job::submit_request(&cx, job, &job_of_body(&raw)?).await?.job;
+        inputs::pin(&cx, new_job.get_or_insert_default(), &request_id).await?;
+    }
+    let submitted = options.submit(&cx.rpc, id, &cx.user, request_id, new_job, &raw.json).await?;
     let is_new = submitted.iter().any(|reply| !reply.replayed);
     let submitted = submitted.iter().map(|reply| reply.job_id).collect();
     Ok(Created { is_new, location: None, body: Resubmitted { submitted } })
+}
+
+/// The field `job`, as if it were the body of a submission.
+fn job_of_body(body: &RawBody) -> Result<RawBody, Problem> {
+    #[derive(Deserialize)]
+    struct WithJob {
+        job: Box<serde_json::value::RawValue>,
+    }
+    let WithJob { job } =
+        serde_json::from_str(&body.text).map_err(|error| Problem::invalid_field("job", error.to_string()))?;
+    Ok(RawBody { text: job.get().into(), json: body.json["job"].clone() })
 }

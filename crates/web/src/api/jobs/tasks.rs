@@ -1,11 +1,11 @@
 //! The tasks of an array, by index.
 
-use api_model::sweep::{JobReader, Sweep};
+use api_model::sweep::Sweep;
 use api_model::tasks::nth_of;
 use api_model::view;
-use axum::http::StatusCode;
 use axum::response::NoContent;
 use proto::{error, reason, v1};
+use reports::task_table::{self, Order};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use vocabulary::JobState;
@@ -16,7 +16,6 @@ use crate::extract::{Context, JsonBody, Params};
 use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::{RpcClient, call};
-use crate::task_table::{self, Order};
 
 /// The indexes of an array.
 async fn ranges(rpc: &RpcClient, id: u64) -> Result<Vec<v1::IndexRange>, Problem> {
@@ -53,25 +52,6 @@ pub(super) async fn ended(
     Ok(Json(Tasks { indexes: view::index_ranges(&reply.ranges), more: reply.more }))
 }
 
-impl JobReader for RpcClient {
-    type Error = Problem;
-
-    async fn job(&self, id: u64) -> Result<Option<v1::Job>, Problem> {
-        match fetch::job(self, id).await {
-            Err(problem) if problem.status == StatusCode::NOT_FOUND => Ok(None),
-            job => job.map(Some),
-        }
-    }
-
-    async fn page(&self, request: v1::ListJobsRequest) -> Result<v1::ListJobsReply, Problem> {
-        self.read(call!(jobs, list_jobs, request)).await
-    }
-
-    async fn ended(&self, array: u64, outcomes: &[JobState<'_>]) -> Result<Vec<v1::IndexRange>, Problem> {
-        Ok(fetch::ended_tasks(self, array, outcomes).await?.ranges)
-    }
-}
-
 /// The most reruns in a response.
 const MAX_RERUNS: usize = 100_000;
 
@@ -87,7 +67,7 @@ pub(super) struct Rerun {
     index: u32,
     /// The rerun's job ID.
     id: u64,
-    /// The array that the rerun belongs to.
+    /// The array that the rerun belongs to. For one task that runs as an ordinary job, the requested array.
     array: u64,
 }
 
@@ -96,7 +76,7 @@ pub(super) async fn reruns(cx: Context, Params(JobPath { id }): Params<JobPath>)
     if array.array.is_none() {
         return Err(Problem::missing("id", format!("{id}; that job is not an array")));
     }
-    let sweep = Sweep::read(&cx.rpc, array).await?;
+    let sweep = Sweep::new(array);
     let tasks = sweep.replacements().take(MAX_RERUNS + 1);
     let reruns: Vec<Rerun> = tasks.map(|task| Rerun { index: task.index, id: task.id, array: task.array }).collect();
     if reruns.len() > MAX_RERUNS {
@@ -128,7 +108,7 @@ pub(crate) async fn table(
     Params(TableParams { id, sort }): Params<TableParams>,
 ) -> Result<Json<TaskTable>, Problem> {
     let _permit = cx.state.stream_permit()?;
-    let mut tasks = task_table::for_caller(&cx.rpc, &*cx.state.host, &fetch::job(&cx.rpc, id).await?).await?;
+    let mut tasks = crate::evidence::task_rows(&cx.rpc, &*cx.state.host, &fetch::job(&cx.rpc, id).await?).await?;
     if !sort.is_empty() {
         let order = Order::parse(&sort, &task_table::columns(&tasks));
         order.map_err(|error| Problem::invalid_field("sort", error))?.sort(&mut tasks);

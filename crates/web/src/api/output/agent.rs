@@ -41,7 +41,7 @@ pub(crate) struct RankAgent {
 
 /// The job as it is now with a permit for its output, and its later changes.
 pub(crate) async fn watch_with_permit(rpc: &RpcClient, id: u64) -> Result<(v1::Job, Streaming<v1::Job>), Problem> {
-    let request = v1::WatchJobRequest { job_id: id, output: true };
+    let request = v1::WatchJobRequest::of(id, true);
     for _ in 0..MAX_WATCH_ATTEMPTS {
         let mut updates = rpc.read(|rpc| async move { rpc.jobs().watch_job(request).await }).await?;
         match updates.message().await {
@@ -64,7 +64,7 @@ pub(crate) async fn watch_with_permit(rpc: &RpcClient, id: u64) -> Result<(v1::J
 
 /// Refuses a caller who may not read the output of this job or array.
 pub(crate) async fn check_output_access(rpc: &RpcClient, id: u64) -> Result<(), Problem> {
-    let request = v1::WatchJobRequest { job_id: id, output: true };
+    let request = v1::WatchJobRequest::of(id, true);
     let mut updates = rpc.read(|rpc| async move { rpc.jobs().watch_job(request).await }).await?;
     match updates.message().await {
         Err(status) if status.code() == Code::PermissionDenied => Err(status.into()),

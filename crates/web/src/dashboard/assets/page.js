@@ -47,7 +47,7 @@ function morph(old, fresh) {
   if (old.id === "log" || old.hasAttribute("data-keep")) return;
   // A button that the reader is about to press must not become another one.
   /** @param {Node} node */
-  const kind = (node) => `${node.nodeName} ${node instanceof Element ? [node.id, node.getAttribute("action")] : ""}`;
+  const kind = (node) => `${node.nodeName} ${node instanceof Element ? [node.id, node.getAttribute("action"), node.getAttribute("formaction")] : ""}`;
   let next = old.firstChild;
   for (const child of [...fresh.childNodes]) {
     const kept = child instanceof Element && child.id ? old.querySelector(`:scope > #${child.id}`) : null;
@@ -102,8 +102,13 @@ async function keepFresh(main) {
     if (document.hidden || pause.ariaPressed === "true") continue;
     let why = "";
     try {
-      if (await refresh(main)) asOf.textContent = written((last = new Date()), true);
-      else if (Date.now() - last.getTime() > OLD) why = "The replica is busy. Reload the page.";
+      if (await refresh(main)) {
+        // A replica without a leader answers, but with an old state.
+        last = main.dataset.asOf ? new Date(Number(main.dataset.asOf)) : new Date();
+        asOf.textContent = written(last, true);
+      } else if (Date.now() - last.getTime() > OLD) {
+        why = "The replica is busy. Reload the page.";
+      }
     } catch (error) {
       why = error instanceof Error && error.name === "Error" ? error.message : "The replica is not responding.";
     }
@@ -169,6 +174,12 @@ addEventListener("keydown", (event) => {
     event.preventDefault();
     byId("find")?.focus();
   }
+});
+
+// The Back button may restore a page whose request has taken effect.
+addEventListener("pageshow", () => {
+  const request = document.querySelector("#once input");
+  if (request instanceof HTMLInputElement) request.value = `${Date.now()}-${Math.random()}`;
 });
 
 document.addEventListener("visibilitychange", follow);

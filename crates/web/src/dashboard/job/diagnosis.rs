@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use crate::dashboard::format::{self, memory, sentence, span};
 use crate::dashboard::layout::table;
 use crate::dashboard::query;
-use crate::dashboard::summary::counted;
+use reports::overview::counted;
 
 /// Ranks that differ from the others are listed first.
 const MAX_LISTED_RANKS: usize = 16;
@@ -32,7 +32,7 @@ pub(super) fn card(job_id: u64, diagnosis: &Diagnosis) -> Markup {
             @for rows in [&diagnosis.tasks, &diagnosis.ranks] {
                 @if !rows.is_empty() { (ranks(job_id, diagnosis, rows)) }
             }
-            @for errors in diagnosis.groups.iter().take(MAX_LISTED_GROUPS) { (group(job_id, errors)) }
+            @for errors in diagnosis.groups.iter().take(MAX_LISTED_GROUPS) { (group(errors)) }
             @if diagnosis.groups.len() > MAX_LISTED_GROUPS {
                 p.soft { "And " (counted((diagnosis.groups.len() - MAX_LISTED_GROUPS) as u64, "more error")) "." }
             }
@@ -53,14 +53,14 @@ fn files(task: Option<&StepTask>) -> Markup {
     html! { @for file in task.iter().flat_map(|task| &task.files) { div.soft { "Written to " code { (file) } } } }
 }
 
-fn group(array_id: u64, ErrorGroup { error, tasks }: &ErrorGroup) -> Markup {
+fn group(ErrorGroup { error, tasks }: &ErrorGroup) -> Markup {
     let (listed, collapsed) = tasks.split_at(tasks.len().min(MAX_LISTED_TASKS));
     let [listed, more] = [listed, collapsed].map(|tasks| {
         html! {
             ul {
                 @for task in tasks {
                     li {
-                        a href=(query::of_task(array_id, task.index)) { (array_id) "_" (task.index) }
+                        a href={ "/jobs/" (task.task) } { (task.task) }
                         @if let Some(item) = &task.item { " " code { (item) } }
                     }
                 }

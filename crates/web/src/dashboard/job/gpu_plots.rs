@@ -1,4 +1,4 @@
-//! The job page's plots of load and memory over time, one per GPU. The agents keep the series.
+//! The job page's plots of load and memory over time, one for each node and GPU. The agents keep the series.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use futures::future::join_all;
 use maud::{Markup, html};
 use proto::v1;
 use proto::v1::agent_logs_client::AgentLogsClient;
+use reports::overview::counted;
 
 use crate::api::output::agent::{self, RankAgent};
 use crate::dashboard::format::{self, memory, span};
@@ -33,9 +34,9 @@ pub(super) async fn card(visit: &PageRequest<'_>, job_id: u64, attempt: u32, ran
     Some(html! {
         section.card id="gpus" {
             div.head {
-                h2 { "GPU usage " span.soft { "attempt " (attempt) } }
+                h2 { "Usage over time " span.soft { "attempt " (attempt) } }
                 p.legend {
-                    @if end_ms > 0 { span { i.load {} "load" } span { i.memory {} "memory" } "0 to 100 % of the whole GPU" }
+                    @if end_ms > 0 { span { i.load {} "load" } span { i.memory {} "memory" } "0 to 100 % of the granted cores and memory, and of each whole GPU" }
                     @if first > 0 { a href=(link(first - per_page)) { "Previous nodes" } }
                     @if find(first + per_page).is_some() { a href=(link(first + per_page)) { "Next nodes" } }
                 }
@@ -43,8 +44,11 @@ pub(super) async fn card(visit: &PageRequest<'_>, job_id: u64, attempt: u32, ran
             @for (node, history) in nodes.iter().zip(&histories) {
                 h3 { (format::machine(&node.node)) }
                 @match history {
-                    Ok(history) if history.gpus.is_empty() => p.soft { "No GPU samples have been recorded." },
-                    Ok(history) => div.series { @for gpu in &history.gpus { (plot(gpu, history.interval_ms, end_ms)) } },
+                    Ok(history) if duration_ms(history) == 0 => p.soft { "No samples have been recorded." },
+                    Ok(history) => div.series {
+                        @if !history.host.is_empty() { (host_plot(history, granted(&job, node), end_ms)) }
+                        @for gpu in &history.gpus { (gpu_plot(gpu, history.interval_ms, end_ms)) }
+                    },
                     Err(error) => p.soft { (format::sentence(error)) },
                 }
             }
@@ -54,7 +58,7 @@ pub(super) async fn card(visit: &PageRequest<'_>, job_id: u64, attempt: u32, ran
 
 async fn fetch(visit: &PageRequest<'_>, node: &RankAgent) -> Result<v1::GpuHistory, String> {
     if proto::abroad::is_abroad(&node.node) {
-        return Err("GPU history is not available from a partner cluster".to_owned());
+        return Err("usage over time is not available from a partner cluster".to_owned());
     }
     let mut client = AgentLogsClient::new(node.agent(visit.host).map_err(|problem| problem.detail.clone())?);
     let request =
@@ -65,21 +69,42 @@ async fn fetch(visit: &PageRequest<'_>, node: &RankAgent) -> Result<v1::GpuHisto
 }
 
 fn duration_ms(history: &v1::GpuHistory) -> u64 {
-    history.interval_ms.saturating_mul(history.gpus.iter().map(|gpu| gpu.points.len() as u64).max().unwrap_or(0))
+    let points = history.gpus.iter().map(|gpu| gpu.points.len()).fold(history.host.len(), usize::max);
+    history.interval_ms.saturating_mul(points as u64)
+}
+
+/// The cores and the MiB of memory that the attempt has or had on this node; zeros if that is no longer known.
+fn granted(job: &v1::Job, node: &RankAgent) -> (u32, u64) {
+    let live = job.parts.iter().find(|part| node.is_live && part.node == node.node);
+    let past = job.attempts.iter().filter(|attempt| attempt.token == node.token).flat_map(|attempt| &attempt.used);
+    let past = past.filter(|used| used.node == node.node).map(|used| (used.cores, used.mem_mib)).next();
+    live.map(|part| (part.cores, part.mem_mib)).or(past).unwrap_or_default()
+}
+
+fn host_plot(history: &v1::GpuHistory, (cores, mem_mib): (u32, u64), end_ms: u64) -> Markup {
+    let most_pct = history.host.iter().filter_map(|point| point.busy_pct).max().unwrap_or(0);
+    let cores = cores.max(most_pct / 100).max(1);
+    let of_all_cores =
+        |point: &v1::GpuPoint| v1::GpuPoint { busy_pct: point.busy_pct.map(|pct| pct / cores), ..*point };
+    let points: Vec<_> = history.host.iter().map(of_all_cores).collect();
+    plot(html! { b { "CPU" } " " (counted(cores.into(), "core")) }, &points, mem_mib, history.interval_ms, end_ms)
+}
+
+fn gpu_plot(gpu: &v1::GpuSeries, interval_ms: u64, end_ms: u64) -> Markup {
+    plot(html! { b { "GPU #" (gpu.slot) } " rank " (gpu.rank) }, &gpu.points, gpu.total_mib.into(), interval_ms, end_ms)
 }
 
 /// One unit of the x axis is one point. All plots end at `end_ms`, so that they can be compared.
-fn plot(gpu: &v1::GpuSeries, interval_ms: u64, end_ms: u64) -> Markup {
+fn plot(caption: Markup, points: &[v1::GpuPoint], total_mib: u64, interval_ms: u64, end_ms: u64) -> Markup {
     let width = end_ms.div_ceil(interval_ms.max(1));
-    let loads: Vec<_> = gpu.points.iter().map(|point| point.busy_pct.map(u64::from)).collect();
+    let loads: Vec<_> = points.iter().map(|point| point.busy_pct.map(u64::from)).collect();
     let mean = loads.iter().flatten().sum::<u64>().checked_div(loads.iter().flatten().count() as u64);
-    let peak_mib = gpu.points.iter().filter_map(|point| point.mem_mib).max().unwrap_or(0);
-    let total_mib = peak_mib.max(gpu.total_mib.into());
-    let used: Vec<_> =
-        gpu.points.iter().map(|point| point.mem_mib?.saturating_mul(100).checked_div(total_mib)).collect();
+    let peak_mib = points.iter().filter_map(|point| point.mem_mib).max().unwrap_or(0);
+    let total_mib = peak_mib.max(total_mib);
+    let used: Vec<_> = points.iter().map(|point| point.mem_mib?.saturating_mul(100).checked_div(total_mib)).collect();
     html! {
         figure {
-            figcaption { b { "GPU #" (gpu.slot) } " rank " (gpu.rank) }
+            figcaption { (caption) }
             svg viewBox={ "0 0 " (width) " 100" } preserveAspectRatio="none" aria-hidden="true" {
                 path.grid d={ "M0 0H" (width) "M0 50H" (width) "M0 100H" (width) } {}
                 path.load d=(steps(&loads, true)) {}

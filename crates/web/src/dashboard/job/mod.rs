@@ -1,10 +1,12 @@
 //! One job: why it waits or how it ended, its attempts and its output, and what can be done to it.
 
 mod diagnosis;
+mod efficiency;
 mod gpu_plots;
 mod results;
 mod sweep;
 
+use api_model::sweep::Sweep;
 use api_model::tasks::nth_of;
 use api_model::view::{self, Clock, Ran, run_ms};
 use axum::body::Body;
@@ -17,24 +19,22 @@ use vocabulary::removal::{EVERYTHING, is_everything};
 use super::format::{self, moment, span};
 use super::layout::{self, Tab, View, facts, table};
 use super::nodes::map;
-use super::query;
 use super::request::PageRequest;
-use super::summary::{counted, within};
-use crate::api::jobs::fetch;
+use super::{login, query};
 use crate::api::jobs::job::JobAction;
 use crate::api::jobs::resubmit::Resubmission;
 use crate::guard;
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
+use reports::overview::{counted, within};
 
 /// How much of the log's tail the page loads first.
 const LOG_TAIL_BYTES: u32 = 65_536;
-const DOUBLE_CLICK_MS: i64 = 30_000;
 /// Most nodes of a gang that are listed.
 const MAX_LISTED_NODES: usize = 64;
 /// Maximum linked array tasks per outcome.
 const MAX_LINKED_TASKS: usize = 100;
-/// The part of the page that groups failed tasks. Their logs are read again only if their number changes.
+/// The part of the page that groups failed tasks. Their logs are read again only if their number changes, or after a rerun.
 const GROUPS: &str = "groups";
 
 const ACTIONS: [(JobAction, &str); 4] = [
@@ -58,16 +58,19 @@ pub(super) async fn act(visit: &PageRequest<'_>, id: u64, how: JobAction) -> Res
     Ok(layout::see_other(&query::of_job(id)))
 }
 
-/// Leads to the new job. With the field `failed`, only an array's unsuccessful tasks run again.
-pub(super) async fn resubmit(visit: &PageRequest<'_>, id: u64) -> Result<Response<Body>, Problem> {
+/// Leads to the new job. With the field `failed`, only an array's unsuccessful tasks run again, and its page shows them.
+pub(super) async fn resubmit(visit: &PageRequest<'_>, id: u64, body: Body) -> Result<Response<Body>, Problem> {
     let user = acting_user(visit)?;
-    let options =
-        if visit.query.get("failed").is_empty() { Resubmission::default() } else { Resubmission::only_failed() };
-    // A double click repeats the request ID, and so submits once.
-    let name = format!("resubmit/{id}/{}/{}", visit.query.get("failed"), format::now() / DOUBLE_CLICK_MS);
-    let request_id = proto::named::id_of(&user, &name).as_bytes().to_vec().into();
-    let submitted = options.submit(&visit.rpc, id, &user, request_id, &serde_json::Value::Null).await?;
-    Ok(layout::see_other(&query::of_job(submitted.first().map_or(id, |new| new.job_id))))
+    let failed = visit.query.get("failed");
+    let options = if failed.is_empty() { Resubmission::default() } else { Resubmission::only_failed() };
+    // A double click repeats the form's value, and so submits once.
+    let request_id = match login::read_form(body).await?.get("request") {
+        "" => proto::request_id(),
+        once => proto::named::id_of(&user, &format!("resubmit/{id}/{failed}/{once}")).as_bytes().to_vec().into(),
+    };
+    let submitted = options.submit(&visit.rpc, id, &user, request_id, None, &serde_json::Value::Null).await?;
+    let next = if failed.is_empty() { submitted.first().map_or(id, |new| new.job_id) } else { id };
+    Ok(layout::see_other(&query::of_job(next)))
 }
 
 pub(super) async fn remove_files(visit: &PageRequest<'_>, job_id: u64) -> Result<Response<Body>, Problem> {
@@ -96,7 +99,7 @@ pub(super) fn name(job: &v1::Job) -> &str {
 }
 
 pub(super) async fn of_task(visit: &PageRequest<'_>, array: u64, index: u32) -> Result<View, Problem> {
-    let indexes = fetch::job(&visit.rpc, array).await?.spec.and_then(|spec| spec.array);
+    let indexes = read_job(visit, array).await?.spec.and_then(|spec| spec.array);
     let indexes = indexes.ok_or_else(|| Problem::not_found(format!("job {array} is not an array")))?;
     let place = nth_of(&indexes.ranges, index).map(u64::from);
     let place = place.ok_or_else(|| Problem::not_found(format!("array {array} has no task {index}")))?;
@@ -106,6 +109,7 @@ pub(super) async fn of_task(visit: &PageRequest<'_>, array: u64, index: u32) -> 
 /// Links to the tasks of an array that failed or timed out: their pages have cause and output.
 async fn failures(visit: &PageRequest<'_>, job: &v1::Job) -> Result<Markup, Problem> {
     let Some(tasks) = &job.array else { return Ok(html! {}) };
+    let sweep = Sweep::new(job.clone());
     let mut cards = Vec::new();
     for (outcome, title, count) in
         [(JobState::Failed, "Failed tasks", tasks.failed), (JobState::TimedOut, "Timed-out tasks", tasks.timed_out)]
@@ -114,19 +118,19 @@ async fn failures(visit: &PageRequest<'_>, job: &v1::Job) -> Result<Markup, Prob
             continue;
         }
         let (read, outcomes) = (v1::ReadMode::Stale.into(), vec![outcome.to_string()]);
-        let request = &v1::ListTasksRequest { array_job_id: job.id, read, outcomes };
+        let request = &v1::ListTasksRequest { array_job_id: job.id, read, outcomes, with_reruns: true };
         let ended =
             visit.rpc.read(|rpc: RpcClient| async move { rpc.jobs().list_tasks(request.clone()).await }).await?;
-        let linked: Vec<u32> =
-            ended.ranges.iter().flat_map(|range| range.first..=range.last).take(MAX_LINKED_TASKS).collect();
+        let indexes = ended.ranges.iter().flat_map(|range| range.first..=range.last).take(MAX_LINKED_TASKS);
+        let linked: Vec<String> = indexes.filter_map(|index| Some(sweep.task(index)?.label())).collect();
         let more = (count as usize).saturating_sub(linked.len());
         cards.push(html! {
             section.card {
                 h2 { (title) " " span.soft { (count) } }
                 p {
-                    @for (nth, index) in linked.iter().enumerate() {
+                    @for (nth, task) in linked.iter().enumerate() {
                         @if nth > 0 { ", " }
-                        a href=(query::of_task(job.id, *index)) { (job.id) "_" (index) }
+                        a href={ "/jobs/" (task) } { (task) }
                     }
                 }
                 @if more > 0 {
@@ -138,11 +142,20 @@ async fn failures(visit: &PageRequest<'_>, job: &v1::Job) -> Result<Markup, Prob
     Ok(html! { @for card in cards { (card) } })
 }
 
-pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, Problem> {
+/// An array comes with its reruns.
+async fn read_job(visit: &PageRequest<'_>, job_id: u64) -> Result<v1::Job, Problem> {
+    let get = |rpc: RpcClient, read| async move {
+        rpc.jobs().get_job(v1::GetJobRequest { job_id, read, with_reruns: true }).await
+    };
+    if visit.is_refresh() {
+        return visit.rpc.read(|rpc| get(rpc, v1::ReadMode::Stale.into())).await;
+    }
     // The first load must reflect the user's latest change.
-    let read = if visit.is_refresh() { v1::ReadMode::Stale } else { v1::ReadMode::Linearizable }.into();
-    let get = |rpc: RpcClient| async move { rpc.jobs().get_job(v1::GetJobRequest { job_id, read }).await };
-    let job = visit.rpc.read(get).await?;
+    visit.read_newest(get).await
+}
+
+pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, Problem> {
+    let job = read_job(visit, job_id).await?;
     let read = v1::ReadMode::Stale.into();
     let ask = |rpc: RpcClient| async move { rpc.jobs().why_job(v1::WhyJobRequest { job_id, read }).await };
     let why = if job.reason_code.is_empty() { None } else { visit.rpc.read(ask).await.ok() };
@@ -151,22 +164,34 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
     let status = visit.rpc.read(status).await?;
     let ran = if job.result.is_some() { Ran::of_ended(&job) } else { Clock::of(&status).ran(&job) };
     let failures = failures(visit, &job).await?;
-    let failed = crate::diagnosis::sweep::failed_count(&job);
-    let is_grouped = failed > 0 && visit.has_part(GROUPS, failed);
-    let found = match crate::diagnosis::applies(&job) && !is_grouped {
-        true => crate::diagnosis::for_caller(&visit.rpc, visit.host, job.id).await,
-        false => None,
-    };
+    let failed = reports::diagnosis::sweep::failed_count(&job);
+    let groups_version = layout::version((failed, api_model::sweep::reruns(&job).len()));
+    let is_grouped = failed > 0 && visit.has_part(GROUPS, groups_version);
+    // Output and files need a permit, which needs a leader.
+    let reads_agents = !visit.is_cut_off();
+    let mut found = None;
+    if reads_agents && !is_grouped {
+        found = crate::evidence::diagnose(&visit.rpc, visit.host, &job).await;
+    }
     let is_diagnosed = found.as_ref().is_some_and(|found| found.first_error.is_some());
     let groups = found.as_ref().filter(|found| !found.groups.is_empty()).map(|found| diagnosis::card(job.id, found));
-    let activity = activity(visit, &job, found).await;
-    let tasks = sweep::card(visit, &job).await;
+    let activity = if reads_agents {
+        activity(visit, &job, found).await
+    } else {
+        html! {}
+    };
+    let tasks = if reads_agents {
+        sweep::card(visit, &job).await
+    } else {
+        html! {}
+    };
     let main = html! {
         div.head {
-            h1 { span.soft { "Job " (label(&job)) } " " bdi { (name(&job)) } " " (format::badge(&job.state)) }
+            h1 { span.soft { "Job " (label(&job)) } " " bdi { (name(&job)) } " " (format::badges(&job, &job.state)) }
             (actions(visit, &job))
         }
         p.lead id="verdict" { (verdict(&job, why.as_ref(), ran, is_diagnosed)) }
+        @if let Some(hold) = view::describe_hold(&job) { p.alarm { (format::sentence(hold)) } }
         @if let Some(warning) = view::stall_warning(&job, status.now_unix_ms) { p.alarm { (format::sentence(&warning)) } }
         @if !job.idle_warning.is_empty() { p.alarm { (format::sentence(&job.idle_warning)) } }
         @for note in job.notes.iter().filter(|note| why.is_none() && !job.reason.contains(&note.text)) {
@@ -175,8 +200,9 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         @if let Some(server) = &job.server { p { "Its server is " (server.status) "." } }
         @if let Some(why) = &why { (reasons(why)) }
         (tasks)
-        @if is_grouped || groups.is_some() { (layout::kept(GROUPS, failed, groups)) }
+        @if is_grouped || groups.is_some() { (layout::kept(GROUPS, groups_version, groups)) }
         (failures)
+        @if let Some(used) = view::Efficiency::of(&job) { (efficiency::card(&used)) }
         (activity)
         section.card { h2 { "Details" } (described(&job)) }
         @if !job.parts.is_empty() { section.card { h2 { "Nodes" } (placement(&job)) } }
@@ -199,8 +225,9 @@ async fn activity(visit: &PageRequest<'_>, job: &v1::Job, found: Option<view::Di
     let suspect = found.as_ref().filter(|_| !is_healthy).and_then(|found| diagnosis::suspect(found, attempt));
     let task = chosen("task").map(|task| view::StepTask { step: chosen("step").unwrap_or(0), task, files: Vec::new() });
     let (rank, task) = chosen("rank").map(|rank| (rank, task.as_ref())).or(suspect).unwrap_or_default();
-    let plots = if view::gpus(job) == Some(0) { None } else { gpu_plots::card(visit, job.id, attempt, rank).await };
-    let results = results::card(visit, job, attempt, rank).await;
+    let plots = gpu_plots::card(visit, job.id, attempt, rank).await;
+    // The output opens on the first error, but the results are those that `ares fetch` gets.
+    let results = results::card(visit, job, chosen("attempt")).await;
     html! {
         @if let Some(found) = &found { (diagnosis::card(job.id, found)) }
         (results)
@@ -265,7 +292,13 @@ fn actions(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     // Actions that end or start an attempt need confirmation.
     let with_confirmation = |verb: &str, text: &str| {
         let of = if text.ends_with("tasks") || text.ends_with("files") { " of" } else { "" };
-        html! { details.confirm { summary.button { (text) "…" } (form(verb, &format!("{text}{of} job {}", label(job)))) } }
+        let action = format!("{}/{verb}", query::of_job(job.id));
+        html! {
+            details.confirm {
+                summary.button { (text) "…" }
+                div { button form=(layout::ONCE_FORM) formaction=(action) { (text) (of) " job " (label(job)) } }
+            }
+        }
     };
     let has_failed_tasks = job.array.is_some_and(|tasks| tasks.failed + tasks.timed_out + tasks.skipped > 0);
     // A job with a terminal or piped input cannot run again by itself.
@@ -292,9 +325,8 @@ fn actions(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
             }
         } @else if job.details_for.is_empty() && !job.is_shared {
             div.actions {
-                @if job.reason_code != "HELD" { (form("hold", "Hold")) }
-                // A running job does not report whether it is held.
-                @if job.reason_code == "HELD" || job.token != 0 { (form("release", "Release")) }
+                @if job.reason_code == "HELD" || view::describe_hold(job).is_some() { (form("release", "Release")) }
+                @else { (form("hold", "Hold")) }
                 @if job.token != 0 || job.reason_code == "BACKOFF" { (with_confirmation("requeue", "Requeue")) }
                 (with_confirmation("cancel", "Cancel"))
             }
@@ -308,7 +340,8 @@ fn reasons(why: &v1::Why) -> Markup {
     let holder = |holder: &v1::Holder| {
         html! {
             (format::job(holder.job_id)) " (" bdi { (holder.name) } ") of " bdi { (holder.user) }
-            @if holder.gpus > 0 { ", " (counted(holder.gpus.into(), "GPU")) }
+            @let holding = view::describe_holding(&v1::Holder { node: String::new(), ..holder.clone() });
+            @if !holding.is_empty() { ", " (holding) }
             @if !holder.node.is_empty() { " on " (format::machine(&holder.node)) }
             @if holder.waits { "; goes first" }
             @else if holder.overdue { "; overdue" }
@@ -335,7 +368,7 @@ fn reasons(why: &v1::Why) -> Markup {
 
 fn described(job: &v1::Job) -> Markup {
     let spec = job.spec.clone().unwrap_or_default();
-    let partitions = spec.listed_partitions().join(", ");
+    let partitions = job.shown_partitions().join(", ");
     let shape = spec.shape.unwrap_or_default();
     let body = spec.body.unwrap_or_default();
     let code = |text: &str| html! { @if !text.is_empty() { code { (text) } } };
@@ -382,6 +415,11 @@ fn described(job: &v1::Job) -> Markup {
             html! { @if job.array_job_id != 0 { "task " (job.array_index) " of " (format::job(job.array_job_id)) } },
         ),
         ("Tasks", html! { @if let Some(tasks) = &job.array { (progress(tasks)) } }),
+        ("Rerun of", html! { @if job.again_of != 0 { (format::job(job.again_of)) } }),
+        (
+            "Reruns",
+            html! { @for rerun in api_model::sweep::reruns(job) { div { (format::job(rerun.job_id)) " " (format::badge(&rerun.state)) } } },
+        ),
         ("Checkpoint", code(job.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.path))),
         (
             "Saved files",

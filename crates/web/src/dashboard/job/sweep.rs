@@ -7,10 +7,10 @@ use proto::v1;
 
 use crate::dashboard::query::{self, Query};
 use crate::dashboard::request::PageRequest;
-use crate::dashboard::summary::counted;
 use crate::dashboard::{format, layout};
-use crate::task_table::{self, Column, Field, Order};
 use crate::theme::plots::{Axis, Point, scatter};
+use reports::overview::counted;
+use reports::task_table::{self, Column, Field, Order};
 
 const PART: &str = "tasks";
 const MAX_LISTED_TASKS: usize = 200;
@@ -25,19 +25,17 @@ const MAX_MAGNITUDE: f64 = 1e200;
 
 pub(super) async fn card(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     let Some(tasks) = job.array.filter(|_| job.details_for.is_empty()) else { return html! {} };
-    let unfinished = tasks.left.saturating_add(tasks.open);
-    let version = tasks.left.saturating_add(unfinished);
     let is_live = tasks.open > 0 && tasks.tasks <= MAX_LIVE_TASKS;
     // Reading all logs at each refresh would keep other viewers' pages waiting.
     let period = if is_live { (format::now() / LIVE_REFRESH_MS) as u32 } else { 0 };
-    let version = version ^ (period << 8);
+    let version = layout::version((tasks, api_model::sweep::reruns(job).len(), period));
     if visit.has_part(PART, version) {
         return layout::kept(PART, version, None);
     }
     let content = if tasks.tasks > MAX_TABLED_TASKS {
         html! { p.soft { "The array is too large for this page. The command prints its table." } }
     } else {
-        match task_table::for_caller(&visit.rpc, visit.host, job).await {
+        match crate::evidence::task_rows(&visit.rpc, visit.host, job).await {
             Ok(rows) => render(job.id, rows, &visit.query),
             Err(problem) => html! { p.soft { (format::sentence(&problem.detail)) } },
         }

@@ -11,9 +11,9 @@ use proto::v1;
 use crate::dashboard::format;
 use crate::dashboard::layout::{Tab, View, beneath, table};
 use crate::dashboard::query::{self, Query};
-use crate::dashboard::summary::{self, IN_DETAIL, Mark, Part, Tally, counted};
 use crate::problem::Problem;
 use crate::theme::grouped;
+use reports::overview::{self as summary, IN_DETAIL, Mark, Part, Tally, counted};
 
 /// Users that have a colour and a letter of their own.
 const LETTERS: [char; 8] = ['A', 'B', 'C', 'D', 'E', 'F', 'G', 'H'];
@@ -77,7 +77,7 @@ pub(crate) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Probl
         }
         section.card aria-label="Nodes" { (picture(overview, nodes, by_user)) }
         @if gpus.all() > 0 { section.card { h2 { "GPUs by type" } (types(nodes)) } }
-        @if !overview.users.is_empty() { section.card { h2 { "GPUs by user" } (users(overview)) } }
+        @if gpus.held() > 0 { section.card id="users" { h2 { "GPUs by user" } (users(overview, nodes, chosen.is_some())) } }
     };
     Ok(View { title: "Map".into(), tab: Tab::Map, command: "ares nodes".into(), unix_ms: overview.now_unix_ms, main })
 }
@@ -316,20 +316,22 @@ fn row_of_part(part: &Part<'_>) -> Markup {
     }
 }
 
-fn users(overview: &v1::Overview) -> Markup {
-    let all = Tally::of_gpus(&overview.machines).all().max(1);
+fn users(overview: &v1::Overview, nodes: &[v1::MachineGlance], is_part: bool) -> Markup {
+    let all = Tally::of_gpus(nodes).all().max(1);
+    let users = summary::gpu_milli_by_user(overview, nodes);
     let rows = html! {
-        @for user in overview.users.iter().take(MAX_LISTED_USERS) {
+        @for (user, gpu_milli) in users.iter().take(MAX_LISTED_USERS) {
             tr {
-                td { (format::user(&user.name)) }
-                td.n { (format_gpus(user.gpus_milli)) }
-                td.share { (share(user.gpus_milli, all * u64::from(MILLI_PER_GPU))) }
+                td { (format::user(user)) }
+                td.n { (format_gpus(*gpu_milli)) }
+                td.share { (share(*gpu_milli, all * u64::from(MILLI_PER_GPU))) }
             }
         }
     };
+    let whole = if is_part { "Share of these nodes" } else { "Share of the cluster" };
     html! {
-        (table("GPUs by user", &["User", "#GPUs", "Share of the cluster"], rows))
-        @if overview.users.len() > MAX_LISTED_USERS { p.soft { "And " (counted((overview.users.len() - MAX_LISTED_USERS) as u64, "more user")) "." } }
+        (table("GPUs by user", &["User", "#GPUs", whole], rows))
+        @if users.len() > MAX_LISTED_USERS { p.soft { "And " (counted((users.len() - MAX_LISTED_USERS) as u64, "more user")) "." } }
     }
 }
 

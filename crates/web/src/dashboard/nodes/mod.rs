@@ -11,23 +11,26 @@ use super::layout::{Tab, View, table};
 use super::request::PageRequest;
 use super::{format, query};
 use crate::problem::Problem;
-use crate::rpc::call;
+use crate::rpc::RpcClient;
 
 const PAGE_SIZE: usize = 200;
 const HEADS: [&str; 9] =
     ["Node", "State", "#GPUs held", "#Cores held", "#Load", "#Memory held", "#Memory used", "#Jobs", "Users"];
 
 /// Only the leader has the measurements, but pages must also load without one.
-pub(super) fn read_mode(overview: &v1::Overview) -> i32 {
-    if overview.cut_off { v1::ReadMode::Stale } else { v1::ReadMode::Linearizable }.into()
+async fn list(visit: &PageRequest<'_>, names: Vec<String>) -> Result<Vec<v1::Node>, Problem> {
+    let list = |rpc: RpcClient, read| {
+        let request = v1::ListNodesRequest { read, names: names.clone(), ..Default::default() };
+        async move { rpc.cluster().list_nodes(request).await }
+    };
+    Ok(visit.read_newest(list).await?.nodes)
 }
 
 pub(super) async fn view(visit: &PageRequest<'_>, overview: &v1::Overview) -> Result<View, Problem> {
     // The overview has the order of the map.
     let from = overview.machines.iter().position(|node| node.name == visit.query.get("from")).unwrap_or(0);
     let names: Vec<String> = overview.machines[from..].iter().take(PAGE_SIZE).map(|node| node.name.clone()).collect();
-    let request = v1::ListNodesRequest { read: read_mode(overview), names: names.clone(), ..Default::default() };
-    let nodes = visit.rpc.read(call!(cluster, list_nodes, request)).await?.nodes;
+    let nodes = list(visit, names.clone()).await?;
     let rows = html! {
         @for node in names.iter().filter_map(|name| nodes.iter().find(|node| node.name == *name)) { (row(node)) }
     };

@@ -10,10 +10,9 @@ use super::map;
 use crate::dashboard::format::{self, memory};
 use crate::dashboard::layout::{Tab, View, beneath, facts, table};
 use crate::dashboard::request::PageRequest;
-use crate::dashboard::summary::{self, Mark, counted};
 use crate::dashboard::{audit, query};
 use crate::problem::Problem;
-use crate::rpc::RpcClient;
+use reports::overview::{self as summary, Mark, counted};
 
 /// The links of more GPUs are not drawn.
 const MAX_DRAWN_GPUS: usize = 16;
@@ -24,11 +23,8 @@ const RADIUS: f64 = 120.0;
 pub(crate) async fn view(visit: &PageRequest<'_>, overview: &v1::Overview, name: &str) -> Result<View, Problem> {
     let missing = || Problem::not_found(format!("no node is named {name:?}"));
     let machine = overview.machines.iter().find(|machine| machine.name == name).ok_or_else(missing)?;
-    // Node listings are paginated by ID.
-    let page = machine.id.checked_sub(1).map(|before| before.to_string()).unwrap_or_default();
-    let request = &v1::ListNodesRequest { read: super::read_mode(overview), limit: 1, page, names: Vec::new() };
-    let reply = visit.rpc.read(|rpc: RpcClient| async move { rpc.cluster().list_nodes(request.clone()).await }).await?;
-    let node = reply.nodes.iter().find(|node| node.id == machine.id).ok_or_else(missing)?;
+    let nodes = super::list(visit, vec![name.to_owned()]).await?;
+    let node = nodes.iter().find(|node| node.id == machine.id).ok_or_else(missing)?;
     let links = node.links.as_ref().filter(|links| (2..=MAX_DRAWN_GPUS).contains(&(links.gpus as usize)));
     let trouble = if node.reason.is_empty() { summary::trouble(machine) } else { node.reason.clone() };
     let history = audit::card(visit, "History", Some(name)).await;

@@ -1,11 +1,11 @@
-//! "Needs attention": failing nodes, and jobs that are stalled, idle or unable to run.
+//! "Needs attention": failing nodes and services, and jobs that are stalled, idle or unable to run.
 
 use maud::{Markup, html};
 use proto::v1;
 
 use crate::dashboard::nodes::map;
-use crate::dashboard::summary::{self, Mark, counted};
 use crate::dashboard::{format, query};
+use reports::overview::{self as summary, Mark, counted};
 
 /// Items of each kind that are visible without a click, and that are listed at all.
 const MAX_EXPANDED: usize = 4;
@@ -13,13 +13,10 @@ const MAX_LISTED: usize = 100;
 
 pub(super) fn card(overview: &v1::Overview) -> Markup {
     let nodes = summary::troubled(&overview.machines);
+    let services = &overview.failing_services;
     let content = html! {
-        @if overview.cut_off {
-            ul.marked { (item(Mark::Silent, html! {
-                "This replica cannot reach a leader. Check " a href="/cluster" { "the replicas" } "."
-            })) }
-        }
         (group(nodes.iter().copied().map(node), nodes.len() as u64, "more node", "ares node health"))
+        (group(services.iter().map(service), services.len() as u64, "more service", "ares service list"))
         @if let Some(stalled) = &overview.stalled {
             @let jobs = stalled.first.iter().map(|job| stalled_job(job, overview.now_unix_ms));
             (group(jobs, stalled.count, "more stalled job", "ares queue"))
@@ -58,6 +55,11 @@ fn item(mark: Mark, text: Markup) -> Markup {
 fn node(node: &v1::MachineGlance) -> Markup {
     let mark = Mark::of_machine(node);
     item(mark, html! { (format::machine(&node.name)) " is " (mark.word()) ": " bdi { (summary::trouble(node)) } })
+}
+
+fn service(service: &v1::ServiceGlance) -> Markup {
+    let link = html! { a href=(query::of_service(&service.name)) { "Service " (service.name) } };
+    item(Mark::Sick, html! { (link) " is failing: " bdi { (service.reason) } })
 }
 
 fn job_link(id: u64, name: &str, user: &str) -> Markup {

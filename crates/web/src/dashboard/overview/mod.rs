@@ -9,10 +9,10 @@ use proto::v1;
 
 use super::layout::{Tab, View, beneath};
 use super::nodes::map;
-use super::summary::{self, Mark, Tally};
 use super::{format, queue};
 use crate::theme::grouped;
 use crate::theme::plots::{Axis, Series, lines, rounded_up};
+use reports::overview::{self as summary, Mark, Tally};
 
 /// Jobs of the queue's head.
 const MAX_QUEUED_JOBS: usize = 6;
@@ -25,7 +25,7 @@ pub(super) fn view(overview: &v1::Overview, my_jobs: Markup) -> View {
     let waiting = overview.waiting.as_ref().filter(|waiting| !waiting.first.is_empty());
     let main = html! {
         h1 id="sentence" {
-            @for word in summary::sentence(overview).split_inclusive(' ') {
+            @for word in summary::headline(overview).split_inclusive(' ') {
                 @if word.starts_with(|first: char| first.is_ascii_digit()) { b { (word) } } @else { (word) }
             }
         }
@@ -113,7 +113,7 @@ fn trend(overview: &v1::Overview, gpus: u64) -> Markup {
 mod tests {
     use proto::v1::GpuState;
 
-    use super::super::layout::Page;
+    use super::super::layout::{Frame, Page};
     use super::super::query::Query;
     use super::*;
 
@@ -125,7 +125,9 @@ mod tests {
             trouble: if nth.is_multiple_of(7) { HOSTILE.to_owned() } else { String::new() },
             jobs: vec![7, 0],
             users: vec![0, 0],
-            ..summary::tests::machine(&format!("{HOSTILE}{nth}"), &[GpuState::Held, GpuState::Free])
+            name: format!("{HOSTILE}{nth}"),
+            gpus: vec![GpuState::Held.into(), GpuState::Free.into()],
+            ..Default::default()
         };
         let spec = v1::JobSpec { name: HOSTILE.into(), tenant: HOSTILE.into(), ..Default::default() };
         let job = v1::Job { user: HOSTILE.into(), reason: HOSTILE.into(), spec: Some(spec), ..Default::default() };
@@ -165,9 +167,9 @@ mod tests {
             for view in [view(&overview, html! {}), map(""), map("by=user"), queue::view(&overview)] {
                 assert!(view.main.0.contains("&quot;'&gt;&lt;img/src=x&gt;") && !view.main.0.contains("<img"));
                 let request_headers = [(ACCEPT_ENCODING, HeaderValue::from_static("br, gzip"))].into_iter().collect();
-                let sent =
-                    Page::of(&view).packed().answer(&request_headers).into_body().collect().await.expect("a body");
-                assert!(sent.to_bytes().len() < 100_000, "{}", view.title);
+                let title = view.title.clone();
+                let answer = Page::of(view).compressed().answer(&Frame::default(), &request_headers);
+                assert!(answer.into_body().collect().await.expect("a body").to_bytes().len() < 100_000, "{title}");
             }
         }
     }

@@ -1,5 +1,6 @@
 //! The home page's list of the viewer's running, waiting and recently ended jobs.
 
+use api_model::sweep;
 use api_model::view::{self, Clock};
 use futures::future::join_all;
 use maud::{Markup, html};
@@ -11,6 +12,7 @@ use crate::dashboard::layout::{View, table};
 use crate::dashboard::request::PageRequest;
 use crate::dashboard::{format, job, overview, query, queue};
 use crate::problem::Problem;
+use crate::rpc::call;
 
 /// Of running jobs, and again of waiting and of ended ones.
 const MAX_LISTED_JOBS: usize = 8;
@@ -27,16 +29,17 @@ pub(crate) async fn view(
     user: &str,
 ) -> Result<View, Problem> {
     let now = format::now();
-    let running = list(visit, user, &JobState::STARTED, 0).await?;
-    let mut waiting = list(visit, user, &JobState::WAITING, 0).await?;
-    let ended = list(visit, user, &JobState::OUTCOMES, now - RECENT_MS).await?;
-    // An array can be both running and waiting, and any job may change between the calls.
-    let is_among = |jobs: &[v1::Job], job: &v1::Job| jobs.iter().any(|other| other.id == job.id);
-    waiting.retain(|job| !is_among(&running, job));
+    let unfinished = list(visit, user, None).await?;
+    let mut ended = list(visit, user, Some(now - RECENT_MS)).await?;
+    // Any job may end between the calls.
+    ended.retain(|job| unfinished.iter().all(|other| other.id != job.id));
+    let (running, waiting): (Vec<_>, Vec<_>) =
+        unfinished.into_iter().partition(|job| JobState::STARTED.contains(&JobState::parse(&job.state)));
     let has_more = running.len().max(waiting.len()) > MAX_LISTED_JOBS;
-    let unfinished = [running, waiting].into_iter().flat_map(|jobs| jobs.into_iter().take(MAX_LISTED_JOBS));
-    let mut jobs: Vec<v1::Job> = unfinished.filter(|job| !is_among(&ended, job)).collect();
-    jobs.extend(ended.into_iter().take(MAX_LISTED_JOBS));
+    let listed = [running, waiting, ended].into_iter().flat_map(|jobs| jobs.into_iter().take(MAX_LISTED_JOBS));
+    let mut jobs = join_all(listed.map(|job| as_sweep(visit, job))).await;
+    let reruns: Vec<u64> = jobs.iter().flat_map(sweep::reruns).map(|rerun| rerun.job_id).collect();
+    jobs.retain(|job| !reruns.contains(&job.id));
     let errors = join_all(jobs.iter().map(|job| cache.errors.get(visit, job, now))).await;
     let rows: Vec<_> = jobs.iter().zip(errors).collect();
     let card = card(user, &rows, has_more, now, Clock::of_overview(overview));
@@ -45,20 +48,33 @@ pub(crate) async fn view(
     Ok(View { unix_ms: now, main: html! { (view.main) (rules) }, ..view })
 }
 
-/// The user's jobs in these states, the newest first, with arrays in place of their tasks. Ended jobs need a start time.
-async fn list(
-    visit: &PageRequest<'_>,
-    user: &str,
-    states: &[JobState<'_>],
-    since_unix_ms: i64,
-) -> Result<Vec<v1::Job>, Problem> {
-    let (users, states) = (vec![user.to_owned()], JobState::names(states));
-    let filter = v1::JobFilter { users, states, since_unix_ms, whole: true, ..Default::default() };
+/// The user's unfinished jobs, or those that have ended since a time. The newest come first, and arrays stand for their
+/// tasks.
+async fn list(visit: &PageRequest<'_>, user: &str, ended_since: Option<i64>) -> Result<Vec<v1::Job>, Problem> {
+    let mut filter = v1::JobFilter { users: vec![user.to_owned()], whole: true, ..Default::default() };
+    if let Some(since_unix_ms) = ended_since {
+        filter = v1::JobFilter { states: JobState::names(&JobState::OUTCOMES), since_unix_ms, ..filter };
+    }
+    // The queue's order has no row for an array whose tasks have all started.
+    let request = v1::ListJobsRequest {
+        filter: Some(filter),
+        ended: ended_since.is_some(),
+        by_id: ended_since.is_none(),
+        ..Default::default()
+    };
     // In a filter, * would match other users.
-    let is_own = |job: &v1::Job| job.user == user;
-    let mut jobs = queue::list(visit, filter, since_unix_ms > 0, "", queue::PAGE_SIZE, is_own).await?.jobs;
+    let mut jobs = queue::list(visit, request, |job| job.user == user).await?.jobs;
     jobs.sort_by_key(|job| std::cmp::Reverse((job.ended_unix_ms, job.id)));
     Ok(jobs)
+}
+
+/// An array with its reruns, if it may have some.
+async fn as_sweep(visit: &PageRequest<'_>, job: v1::Job) -> v1::Job {
+    if job.array.is_none_or(|tasks| tasks.failed + tasks.timed_out + tasks.cancelled + tasks.skipped == 0) {
+        return job;
+    }
+    let request = v1::GetJobRequest { job_id: job.id, read: v1::ReadMode::Stale.into(), with_reruns: true };
+    visit.rpc.read(call!(jobs, get_job, request)).await.unwrap_or(job)
 }
 
 /// `jobs` come with their diagnosed errors.
@@ -67,7 +83,7 @@ fn card(user: &str, jobs: &[(&v1::Job, Option<String>)], has_more: bool, now: i6
         @for (job, error) in jobs {
             tr {
                 th.job scope="row" { a href=(query::of_job(job.id)) { span.soft { (job.id) } " " bdi { (job::name(job)) } } }
-                td { (format::badge(if job.stalled_since_unix_ms == 0 { &job.state } else { "STALLED" })) }
+                td { (format::badges(job, &job.state)) }
                 td {
                     @if job.result.is_some() { span.soft { "ended " } (format::moment(job.ended_unix_ms, false)) }
                     @else { span.soft { "submitted " } (format::moment(job.submitted_unix_ms, false)) }

@@ -7,20 +7,22 @@ use axum::body::Body;
 use axum::http::Response;
 use maud::{Markup, html};
 use proto::v1;
-use vocabulary::JobState;
+use vocabulary::{JobState, hostlist};
 
 use super::layout::{self, Tab, View, table};
 use super::query::{self, Query};
 use super::request::PageRequest;
-use super::{format, job, summary};
+use super::{format, job};
 use crate::problem::Problem;
-use crate::rpc::RpcClient;
+use crate::rpc::{RpcClient, call};
 use crate::theme::grouped;
+use reports::overview as summary;
 
 /// Jobs per filtered page.
-pub(super) const PAGE_SIZE: usize = 100;
+const PAGE_SIZE: usize = 100;
 /// A filtered call returns partial results after a time limit, so a page may need several.
 const MAX_CALLS_PER_PAGE: usize = 8;
+const MAX_FILTERED_NODES: usize = 1 << 15;
 /// The fields of the form, which are the options of `ares queue`.
 const FILTER_FIELDS: [(&str, &str); 4] = [("user", "User"), ("tenant", "Tenant"), ("name", "Name"), ("node", "Node")];
 
@@ -55,17 +57,21 @@ pub(super) fn mine(visit: &PageRequest<'_>) -> Response<Body> {
     })
 }
 
-/// The filter that the form's fields stand for.
-pub(super) fn filter(query: &Query) -> v1::JobFilter {
-    let named = |field| Some(query.get(field).trim().to_owned()).into_iter().filter(|it| !it.is_empty()).collect();
-    v1::JobFilter {
+/// The filter that the form's fields stand for. Like the command's options, each is a list.
+pub(super) fn filter(query: &Query) -> Result<v1::JobFilter, Problem> {
+    let named =
+        |field| query.get(field).split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
+    let list = query.get("node").replace(' ', "");
+    let nodes = if list.is_empty() { Some(Vec::new()) } else { hostlist::expand(&list, MAX_FILTERED_NODES) };
+    Ok(v1::JobFilter {
         users: named("user"),
         tenants: named("tenant"),
         names: named("name"),
-        nodes: named("node"),
+        nodes: nodes
+            .ok_or_else(|| Problem::bad_request(format!("{list:?} is not a list of nodes such as gpu[01-04]")))?,
         states: named("state"),
         ..Default::default()
-    }
+    })
 }
 
 /// The `ares queue` command with the same options as the page.
@@ -85,7 +91,9 @@ pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let ended = !query.get("all").is_empty() || state.has_ended();
     // The filter also matches a running array, whose row stands for tasks that are waiting.
     let is_shown = |job: &v1::Job| state != JobState::Running || job.state == view::listed_state(job);
-    let reply = list(visit, filter(query), ended, query.get("page"), PAGE_SIZE, is_shown).await?;
+    let page = query.get("page").to_owned();
+    let request = v1::ListJobsRequest { filter: Some(filter(query)?), ended, page, ..Default::default() };
+    let reply = list(visit, request, is_shown).await?;
     let status = |rpc: RpcClient| async move { rpc.cluster().status(v1::StatusRequest {}).await };
     let status = visit.rpc.read(status).await?;
     let now = format::now();
@@ -102,29 +110,24 @@ pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
     Ok(View { title: "Queue".into(), tab: Tab::Queue, command: command(query), unix_ms: now, main })
 }
 
-/// Up to `count` of the jobs that match `filter` and `is_shown`, starting at `page`.
+/// A page of the jobs that match the request and `is_shown`.
 pub(super) async fn list(
     visit: &PageRequest<'_>,
-    filter: v1::JobFilter,
-    ended: bool,
-    page: &str,
-    count: usize,
+    request: v1::ListJobsRequest,
     is_shown: impl Fn(&v1::Job) -> bool,
 ) -> Result<v1::ListJobsReply, Problem> {
-    let mut reply = v1::ListJobsReply { next_page: page.to_owned(), ..Default::default() };
+    let mut request = v1::ListJobsRequest { read: v1::ReadMode::Stale.into(), brief: true, ..request };
+    let mut jobs = Vec::new();
     for _ in 0..MAX_CALLS_PER_PAGE {
-        let (read, limit, filter) =
-            (v1::ReadMode::Stale.into(), (count - reply.jobs.len()) as u32, Some(filter.clone()));
-        let request =
-            &v1::ListJobsRequest { read, ended, limit, page: reply.next_page, filter, brief: true, by_id: false };
-        let more = visit.rpc.read(|rpc: RpcClient| async move { rpc.jobs().list_jobs(request.clone()).await }).await?;
-        reply.jobs.extend(more.jobs.into_iter().filter(&is_shown));
-        reply.next_page = more.next_page;
-        if reply.jobs.len() >= count || reply.next_page.is_empty() {
+        request.limit = (PAGE_SIZE - jobs.len()) as u32;
+        let reply = visit.rpc.read(call!(jobs, list_jobs, request)).await?;
+        jobs.extend(reply.jobs.into_iter().filter(&is_shown));
+        request.page = reply.next_page;
+        if jobs.len() >= PAGE_SIZE || request.page.is_empty() {
             break;
         }
     }
-    Ok(reply)
+    Ok(v1::ListJobsReply { jobs, next_page: request.page, ..Default::default() })
 }
 
 fn further(query: &Query, page: &str) -> Markup {
@@ -177,7 +180,7 @@ pub(super) fn jobs<'a>(label: &str, jobs: impl Iterator<Item = &'a v1::Job>, now
                     }
                 }
                 td { (format::user(&job.user)) }
-                td { (format::badge(if job.stalled_since_unix_ms == 0 { view::listed_state(job).name() } else { "STALLED" })) }
+                td { (format::badges(job, view::listed_state(job).name())) }
                 td.n data-unit="GPUs" { (summary::gpu_count(job)) }
                 td { (time(job, now, clock)) @if job.result.is_some() { div.soft { "ended " (format::moment(job.ended_unix_ms, false)) } } }
                 td.text { (place_or_reason(job)) }

@@ -13,7 +13,7 @@ use super::nodes::map;
 use super::request::PageRequest;
 use super::{format, query};
 use crate::problem::Problem;
-use crate::rpc::RpcClient;
+use crate::rpc::{RpcClient, call};
 use crate::theme::grouped;
 use crate::theme::plots::{Axis, Series, lines, rounded_up};
 
@@ -47,6 +47,8 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let request = v1::GetEfficiencyRequest { read, since_unix_ms, until_unix_ms: 0 };
     let gpu_time = rpc.read(|rpc| async move { reports(rpc).get_efficiency(request).await }).await;
     let idle = rpc.read(|rpc| async move { reports(rpc).get_idle(v1::GetIdleRequest::default()).await }).await;
+    let request = v1::SummarizeQueueRequest { read, by: "tenant".to_owned(), filter: None };
+    let queue = rpc.read(call!(jobs, summarize_queue, request)).await?;
     let since = view::time(since_unix_ms).chars().take(10).collect::<String>();
     let main = html! {
         div.head {
@@ -75,7 +77,7 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
             section.card { div.head { h2 { "Held and idle now" } code { "ares report idle" } } (render_report(&idle, of_idle)) }
         }
         section.card { div.head { h2 { "Waits" } code { "ares report waits --since " (since) } } (render_report(&service, of_service)) }
-        section.card { div.head { h2 { "Tenants now" } code { "ares report share" } } (of_tenants(&tenants)) }
+        section.card id="tenants" { div.head { h2 { "Tenants now" } code { "ares report share" } } (of_tenants(&tenants, &queue)) }
     };
     let command = format!("ares report usage --by {by} --since {since}");
     Ok(View { title: "Usage".into(), tab: Tab::Usage, command, unix_ms: now, main })
@@ -195,23 +197,24 @@ fn of_service(report: &v1::ServiceReport) -> Markup {
     }
 }
 
-fn of_tenants(tenants: &[v1::Tenant]) -> Markup {
+fn of_tenants(tenants: &[v1::Tenant], queue: &v1::QueueSummary) -> Markup {
     let sum =
         |gpus: &std::collections::HashMap<String, u32>| grouped(gpus.values().map(|count| u64::from(*count)).sum());
     let rows = html! {
         @for tenant in tenants.iter().take(MAX_ROWS) {
+            @let jobs = queue.groups.iter().find(|group| group.name == tenant.name);
             tr {
                 th scope="row" { a href=(query::address("/queue", [("tenant", &*tenant.name)])) { (tenant.name) } }
                 td.n { (sum(&tenant.used_gpus)) }
                 td.n { (sum(&tenant.guaranteed)) }
-                td.n { (grouped(tenant.running_jobs)) }
-                td.n { (grouped(tenant.live_jobs.saturating_sub(tenant.running_jobs))) }
+                td.n { (grouped(jobs.map_or(0, |jobs| jobs.running_jobs))) }
+                td.n { (grouped(jobs.map_or(0, |jobs| jobs.waiting_jobs))) }
                 td { (map::share(tenant.fair_ppm.into(), 1_000_000)) }
                 td { (map::share(tenant.used_ppm.into(), 1_000_000)) }
             }
         }
     };
-    let heads = ["Tenant", "#GPUs held", "#Guaranteed", "#Running jobs", "#Pending jobs", "Fair share", "Recent usage"];
+    let heads = ["Tenant", "#GPUs held", "#Guaranteed", "#Running jobs", "#Waiting jobs", "Fair share", "Recent usage"];
     html! {
         (table("Tenants", &heads, rows))
         (more(tenants.len()))

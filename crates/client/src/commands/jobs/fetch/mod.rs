@@ -93,7 +93,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         format: global.output,
     };
     let transfer = async {
-        let (job_id, selected) = args.job.resolve_to_read(&fetch.follower.client).await?;
+        let (job_id, selected) = args.job.resolve_one(&fetch.follower.client).await?;
         let job = fetch.job(job_id).await?;
         match job.array {
             Some(_) => tasks::run(&fetch, &job, selected.as_deref().unwrap_or(api_model::tasks::ranges(&job))).await,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use api_model::sweep::Sweep;
 use api_model::tasks::Task;
 use api_model::view::removed_paths;
 use futures::{StreamExt, stream};
@@ -18,7 +19,7 @@ use crate::array::{check_task_count, indexes, join};
 use crate::exit::{Failure, NOT_FOUND, Outcome, UNAVAILABLE, reports_json, sentence};
 use crate::output::Row;
 use crate::output::progress::{Progress, bar};
-use crate::selectors::read_sweep;
+use crate::selectors::job_with_reruns;
 
 const MAX_CONCURRENT_TASKS: usize = 16;
 
@@ -36,7 +37,7 @@ struct Fetched {
 /// no task has others.
 pub(super) async fn run(fetch: &Fetch, array: &v1::Job, selected: &[v1::IndexRange]) -> Outcome {
     check_task_count(array, selected)?;
-    let sweep = &read_sweep(&fetch.follower.client, array.clone()).await?;
+    let sweep = &Sweep::new(job_with_reruns(&fetch.follower.client, array.id).await?);
     let all: Vec<Task> = sweep.tasks(selected).collect();
     let unreachable = &RefCell::default();
     let results = stream::iter(&all).map(|&task| async move {

@@ -7,23 +7,25 @@ mod overrides;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
+use api_model::sweep::Sweep;
+use api_model::tasks;
 use proto::{Client, v1};
 use serde_json::json;
 use vocabulary::JobState;
 
 use crate::array::{MAX_RANGES, indexes, intersection, join};
-use crate::connect::calls::{known, read_mode, tasks_that_ended};
+use crate::connect::calls::{own_tasks_that_ended, tasks_that_ended};
 use crate::connect::{client, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
 use crate::job::request_id::RequestId;
 use crate::job::submission::explain_refusal;
 use crate::messages::accepted::print_warning;
-use crate::messages::failed_tasks::{FailureKind, later};
+use crate::messages::failed_tasks::FailureKind;
 use crate::output::humanize::counted;
 use crate::output::{self, Format};
 use crate::process::interrupt_message::InterruptMessage;
-use crate::selectors::{JobSelector, ResolvedJobs, Target, Tasks};
+use crate::selectors::{JobRef, JobSelector, ResolvedJobs, Target, Tasks, job_with_reruns};
 use crate::values::{size_mib, with_unit_ms};
 use order::{Parent, ResubmittedJob};
 use overrides::Overrides;
@@ -38,6 +40,7 @@ EXAMPLES:
   ares resubmit 16 --resume -e EPOCHS=20 # train a finished job for longer
   ares resubmit --failed 17              # rerun the failed tasks of array 17
   ares resubmit --failed 17 --mem 64GiB  # the same, with more memory per process
+  ares resubmit 17_3 --resume -- CMD     # continue task 3 as an ordinary job
   ares resubmit 17_3 17_8-9              # rerun tasks 3, 8 and 9 of array 17
   ares resubmit --failed $(ares history --me --since 1d --state failed -o name)")]
 pub struct Args {
@@ -78,6 +81,8 @@ pub struct Args {
 pub struct OriginalJob {
     id: u64,
     tasks: Vec<v1::IndexRange>,
+    /// One task was named by itself, and becomes an ordinary job.
+    is_lone: bool,
 }
 
 /// What one word of the command line stands for.
@@ -105,15 +110,26 @@ struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    /// The specification of the job that reruns `job_id`.
-    async fn spec(&self, client: &Client, job_id: u64, is_dry_run: bool) -> Result<v1::JobSpec, Failure> {
-        let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
+    /// The specification of the job that reruns `original`.
+    async fn spec(&self, client: &Client, original: &OriginalJob, is_dry_run: bool) -> Result<v1::JobSpec, Failure> {
+        let job = client.get_job(v1::GetJobRequest::of(original.id)).await?;
         let mut old = job.spec.unwrap_or_default();
+        if self.replaces_item(original)
+            && let Some(attached) = old.body.as_mut().and_then(|body| body.attached.as_mut())
+        {
+            attached.items.clear();
+            attached.json_items = false;
+        }
         old.limit_ms = self.limit_ms.unwrap_or(old.limit_ms);
         if let Some(mem_mib) = self.mem_mib_per_rank {
             old.shape.get_or_insert_default().mem_mib_per_rank = mem_mib;
         }
         self.overrides.apply(client, old, is_dry_run).await
+    }
+
+    /// A lone task runs a new command as it is given. Its item would override that command's arguments.
+    fn replaces_item(&self, original: &OriginalJob) -> bool {
+        original.is_lone && !self.overrides.command.is_empty()
     }
 }
 
@@ -154,7 +170,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         };
         let (mut named, mut in_part) = (Vec::new(), BTreeSet::new());
         for target in found.targets {
-            match old(&client, target, &outcomes, &mut in_part).await {
+            match select(&client, target, &outcomes, &mut in_part).await {
                 Ok(old) => named.extend(old),
                 Err(failure) => note(failure),
             }
@@ -175,7 +191,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         }
         if args.dry_run {
             for old in &olds {
-                let mut spec = changes.spec(&client, old.id, true).await?;
+                let mut spec = changes.spec(&client, old, true).await?;
                 api_model::request::pins::drop_pending(&mut spec);
                 let request = v1::SubmitJobRequest::new(spec, user());
                 super::submit::preview(&client.preview_job(request).await.map_err(explain_refusal)?, global.output);
@@ -226,75 +242,84 @@ fn add(olds: &mut Vec<OriginalJob>, old: OriginalJob) {
             known.tasks.extend(old.tasks);
             known.tasks.sort_unstable_by_key(|range| range.first);
             join(&mut known.tasks);
+            known.is_lone &= old.is_lone && tasks::count(&known.tasks) == 1;
         }
         None => olds.push(old),
     }
 }
 
-/// `None` if no part of the target has one of the outcomes; an empty list accepts any. If the target is some tasks of
-/// an array, the array is added to `in_part`.
-async fn old(
+/// The parts of the target that have one of the outcomes; an empty list accepts any. If the target is some tasks of an
+/// array, the array is added to `in_part`.
+async fn select(
     client: &Client,
     target: Target,
     outcomes: &[JobState<'_>],
     in_part: &mut BTreeSet<u64>,
-) -> Result<Option<ResolvedSelector>, Failure> {
+) -> Result<Vec<ResolvedSelector>, Failure> {
     let job = match target {
-        Target::Tasks(some) => return tasks(client, some, outcomes, in_part).await,
+        Target::Tasks(some) => return select_tasks(client, some, outcomes, in_part).await,
         Target::Job(job) => job,
     };
-    if let (Some(array), Some(index)) = (job.array(), job.index()) {
-        let ranges = vec![v1::IndexRange { first: index, last: index }];
-        return tasks(client, Tasks { array, ranges }, outcomes, in_part).await;
+    let found = job_with_reruns(client, job.resolve(client).await?).await?;
+    if found.array.is_some() {
+        return select_in_sweep(client, found, outcomes).await;
     }
-    let job_id = job.number();
-    let request = v1::GetJobRequest { job_id, read: read_mode(false) };
-    let found = client.get_job(request).await.map_err(|error| known(error, job_id))?;
-    if let Some(progress) = found.array {
-        if found.result.is_none() {
-            eprintln!("Array {job} is still running: tasks that end later are not included.");
-        }
-        if let Some(later) = later(client, &found).await? {
-            eprintln!("Tasks of array {job} were already resubmitted as {later}.");
-        }
-        let old = unless_empty(job_id, tasks_that_ended(client, job_id, or_all(outcomes)).await?);
-        let succeeded = if outcomes.is_empty() { progress.succeeded } else { 0 };
-        return Ok(old.map(|old| ResolvedSelector { old, succeeded }));
-    }
-    in_part.extend(Some(found.array_job_id).filter(|array| *array != 0));
     let Some(result) = &found.result else {
         return Err(Failure::new(CONFLICT, format!("job {job} has not ended: it is {}", found.state))
             .advise(format!("move it with ares requeue {job}, or start another job with ares submit")));
     };
+    let mut old = OriginalJob { id: found.id, tasks: Vec::new(), is_lone: false };
+    if found.array_job_id != 0 {
+        in_part.insert(found.array_job_id);
+        let tasks = vec![v1::IndexRange { first: found.array_index, last: found.array_index }];
+        old = OriginalJob { id: found.array_job_id, tasks, is_lone: true };
+    }
     let is_meant = outcomes.is_empty() || outcomes.contains(&JobState::parse(&result.outcome));
-    let ranges = vec![v1::IndexRange { first: found.array_index, last: found.array_index }];
-    Ok(match found.array_job_id {
-        _ if !is_meant => None,
-        0 => Some(ResolvedSelector::alone(OriginalJob { id: job_id, tasks: Vec::new() })),
-        array => Some(ResolvedSelector::alone(OriginalJob { id: array, tasks: ranges })),
-    })
+    Ok(if is_meant { vec![ResolvedSelector::alone(old)] } else { Vec::new() })
 }
 
-async fn tasks(
+/// With outcomes, each task goes on from the job that stands for it. Without, the array itself is repeated.
+async fn select_in_sweep(
+    client: &Client,
+    array: v1::Job,
+    outcomes: &[JobState<'_>],
+) -> Result<Vec<ResolvedSelector>, Failure> {
+    let id = array.id;
+    if array.result.is_none() {
+        eprintln!("Array {id} is still running: tasks that end later are not included.");
+    }
+    if outcomes.is_empty() {
+        let tasks = own_tasks_that_ended(client, id, &JobState::OUTCOMES).await?;
+        let succeeded = array.array.map_or(0, |progress| progress.succeeded);
+        let old = OriginalJob { id, tasks, is_lone: false };
+        return Ok(if old.tasks.is_empty() { Vec::new() } else { vec![ResolvedSelector { old, succeeded }] });
+    }
+    let parts = Sweep::new(array).parts(&tasks_that_ended(client, id, outcomes).await?);
+    let olds = parts.into_iter().map(|part| {
+        let tasks = if part.is_lone_task { Vec::new() } else { part.indexes };
+        OriginalJob { id: part.job_id, tasks, is_lone: false }
+    });
+    Ok(olds.map(ResolvedSelector::alone).collect())
+}
+
+async fn select_tasks(
     client: &Client,
     named: Tasks,
     outcomes: &[JobState<'_>],
     in_part: &mut BTreeSet<u64>,
-) -> Result<Option<ResolvedSelector>, Failure> {
+) -> Result<Vec<ResolvedSelector>, Failure> {
     let id = named.array.number();
     in_part.insert(id);
-    let ended = tasks_that_ended(client, id, or_all(outcomes)).await?;
-    let found = intersection(&named.of_array(client).await?, &ended);
-    if found.is_empty() && outcomes.is_empty() {
-        return Err(
-            Failure::new(CONFLICT, format!("{named} has not ended")).advise(format!("see ares show {id} for details"))
-        );
+    let ended = own_tasks_that_ended(client, id, or_all(outcomes)).await?;
+    let tasks = intersection(&named.of_array(client).await?, &ended);
+    if !tasks.is_empty() {
+        return Ok(vec![ResolvedSelector::alone(OriginalJob { id, tasks, is_lone: false })]);
     }
-    Ok(unless_empty(id, found).map(ResolvedSelector::alone))
-}
-
-fn unless_empty(id: u64, tasks: Vec<v1::IndexRange>) -> Option<OriginalJob> {
-    (!tasks.is_empty()).then_some(OriginalJob { id, tasks })
+    if outcomes.is_empty() {
+        let advice = format!("see ares show {id} for details");
+        return Err(Failure::new(CONFLICT, format!("{named} has not ended")).advise(advice));
+    }
+    Ok(Vec::new())
 }
 
 fn or_all<'a>(outcomes: &'a [JobState<'a>]) -> &'a [JobState<'a>] {
@@ -360,13 +385,17 @@ async fn submit(
 ) -> Result<Vec<ResubmittedJob>, Failure> {
     let job_id = old.id;
     let Changes { limit_ms, mem_mib_per_rank, afresh, resume, overrides, request_id } = changes;
-    let original = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
+    let original = client.get_job(v1::GetJobRequest::of(job_id)).await?;
     let is_changed = !overrides.is_empty() || after.is_empty() && was_skipped_by_tasks(&original);
-    let mut job = if is_changed { Some(Box::new(changes.spec(client, job_id, false).await?)) } else { None };
+    let mut job = if is_changed { Some(Box::new(changes.spec(client, old, false).await?)) } else { None };
     let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(MAX_RANGES).collect();
     if parts.is_empty() {
         parts.push(&[]);
     }
+    let lone_task = match old.tasks.first() {
+        Some(range) if old.is_lone => Some(JobRef::from_id(job_id).task(range.first).resolve(client).await?),
+        _ => None,
+    };
     let mut new = Vec::new();
     for (part, ranges) in parts.into_iter().enumerate() {
         let request_id = match request_id {
@@ -381,23 +410,26 @@ async fn submit(
         }
         let request = v1::ResubmitJobRequest {
             request_id,
-            job_id,
+            job_id: lone_task.unwrap_or(job_id),
             user: user(),
-            ranges: ranges.to_vec(),
+            ranges: if old.is_lone { Vec::new() } else { ranges.to_vec() },
             limit_ms,
             mem_mib_per_rank,
             after: after.to_vec(),
             afresh,
             resume,
             job: job.clone(),
+            is_new_job: false,
         };
         let _words = InterruptMessage::install(&format!(
             "ares: interrupted; job {job_id} may have been resubmitted. Check with ares queue --me."
         ));
         let reply = client.resubmit_job(request).await.map_err(explain_refusal)?;
         // At once, so that no id is lost if a later call fails.
-        eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
-        goes_on(&reply, !ranges.is_empty(), resume).iter().for_each(|message| eprintln!("{message}"));
+        eprintln!("{}", resubmitted_message(&reply, job_id, ranges));
+        goes_on(&reply, !ranges.is_empty() && !reply.is_lone_task, resume)
+            .iter()
+            .for_each(|message| eprintln!("{message}"));
         print_warning("WARNING", &reply.warning);
         if !after.is_empty() {
             eprintln!("It keeps its dependencies: --after {}.", order::format_dependencies(after));
@@ -405,9 +437,12 @@ async fn submit(
         if !matches!(format, Format::Json | Format::Jsonl) {
             println!("{}", reply.job_id);
         }
-        new.push(ResubmittedJob { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
+        new.push(ResubmittedJob { of: job_id, id: reply.job_id, tasks: ranges.to_vec(), is_lone: reply.is_lone_task });
     }
     let body = original.spec.and_then(|spec| spec.body).unwrap_or_default();
+    if changes.replaces_item(old) && body.attached.is_some_and(|attached| !attached.items.is_empty()) {
+        eprintln!("It runs your command without the task's item, and is no part of the sweep.");
+    }
     if !overrides.has("upload") && body.upload.is_some() {
         eprintln!("It reuses the old upload of your files; --upload sends a new one.");
     }
@@ -420,8 +455,10 @@ fn was_skipped_by_tasks(job: &v1::Job) -> bool {
     job.state == JobState::Skipped && inputs.any(|input| input.task.is_some())
 }
 
-fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
+fn resubmitted_message(reply: &v1::SubmitJobReply, old: u64, tasks: &[v1::IndexRange]) -> String {
+    let new = reply.job_id;
     match tasks {
+        [one] if reply.is_lone_task => format!("Job {new} runs task {} of array {old} again.", one.first),
         [] => format!("Job {new} runs job {old} again."),
         [one] if one.first == one.last => format!("Array {new} runs task {} of array {old} again.", one.first),
         some => format!("Array {new} runs tasks {} of array {old} again.", indexes(some)),
@@ -453,19 +490,22 @@ mod tests {
     fn tasks_of_one_array_become_one_array() {
         let mut olds = Vec::new();
         for (id, tasks) in [(17, vec![range(4, 5)]), (9, vec![]), (17, vec![range(1, 1), range(3, 4)])] {
-            add(&mut olds, OriginalJob { id, tasks });
+            add(&mut olds, OriginalJob { id, tasks, is_lone: false });
         }
-        let wanted =
-            [OriginalJob { id: 17, tasks: vec![range(1, 1), range(3, 5)] }, OriginalJob { id: 9, tasks: vec![] }];
+        let wanted = [
+            OriginalJob { id: 17, tasks: vec![range(1, 1), range(3, 5)], is_lone: false },
+            OriginalJob { id: 9, tasks: vec![], is_lone: false },
+        ];
         assert_eq!(olds, wanted);
     }
 
     #[test]
     fn a_resubmission_is_reported_with_both_ids() {
-        assert_eq!(resubmitted_message(99, 17, &[]), "Job 99 runs job 17 again.");
-        assert_eq!(resubmitted_message(99, 17, &[range(3, 3)]), "Array 99 runs task 3 of array 17 again.");
+        let reply = v1::SubmitJobReply { job_id: 99, ..Default::default() };
+        assert_eq!(resubmitted_message(&reply, 17, &[]), "Job 99 runs job 17 again.");
+        assert_eq!(resubmitted_message(&reply, 17, &[range(3, 3)]), "Array 99 runs task 3 of array 17 again.");
         assert_eq!(
-            resubmitted_message(99, 17, &[range(3, 3), range(7, 9)]),
+            resubmitted_message(&reply, 17, &[range(3, 3), range(7, 9)]),
             "Array 99 runs tasks 3,7-9 of array 17 again."
         );
         assert_eq!(or_all(&[]), JobState::OUTCOMES);

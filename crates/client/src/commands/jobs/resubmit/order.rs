@@ -5,7 +5,7 @@ use proto::{Client, v1};
 
 use super::OriginalJob;
 use crate::array::nth_of;
-use crate::connect::calls::{known, read_mode};
+use crate::connect::calls::known;
 use crate::exit::Failure;
 
 /// A job that an old one waited for.
@@ -26,6 +26,8 @@ pub struct ResubmittedJob {
     pub of: u64,
     pub id: u64,
     pub tasks: Vec<v1::IndexRange>,
+    /// It is an ordinary job for its one task.
+    pub is_lone: bool,
 }
 
 impl Parent {
@@ -37,7 +39,9 @@ impl Parent {
     /// Maps this dependency to the resubmitted jobs. `own`: the dependent job's tasks.
     pub fn among(&self, news: &[ResubmittedJob], own: &[v1::IndexRange]) -> Vec<v1::After> {
         let id = |new: &ResubmittedJob| match self.index {
-            Some(index) => nth_of(&new.tasks, index).map(|nth| new.id + 1 + u64::from(nth)),
+            Some(index) => {
+                nth_of(&new.tasks, index).map(|nth| if new.is_lone { new.id } else { new.id + 1 + u64::from(nth) })
+            }
             None => Some(new.id),
         };
         let after = |new: &ResubmittedJob| {
@@ -52,7 +56,7 @@ impl Parent {
 
 /// `is_replaced`: the user has given `--after`.
 pub async fn parents(client: &Client, job_id: u64, is_replaced: bool) -> Result<Vec<Parent>, Failure> {
-    let look = async |job_id| client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await;
+    let look = async |job_id| client.get_job(v1::GetJobRequest::of_sweep(job_id)).await;
     let job = look(job_id).await.map_err(|error| known(error, job_id))?;
     let mut parents = Vec::new();
     let spec = job.spec.unwrap_or_default();
@@ -94,8 +98,8 @@ mod tests {
     fn dependencies_are_remapped_to_the_resubmitted_jobs_and_tasks() {
         let tasks = |first, last| vec![v1::IndexRange { first, last }];
         let news = [
-            ResubmittedJob { of: 17, id: 90, tasks: tasks(4, 6) },
-            ResubmittedJob { of: 17, id: 94, tasks: tasks(9, 9) },
+            ResubmittedJob { of: 17, id: 90, tasks: tasks(4, 6), is_lone: false },
+            ResubmittedJob { of: 17, id: 94, tasks: tasks(9, 9), is_lone: false },
         ];
         let waits = |id, index| {
             format_dependencies(

@@ -2,7 +2,7 @@
 
 use api_model::view;
 use proto::v1;
-use web::dashboard::summary::{self, Mark, Tally, counted};
+use reports::overview::{self as summary, Mark, Tally, counted};
 
 use crate::array::label;
 use crate::messages::pending_reason::reason;
@@ -62,6 +62,7 @@ impl<'a> Frame<'a> {
             Pane::Overview => {
                 add(&mut lines, self.troubles(MAX_UNHEALTHY_NODES));
                 add(&mut lines, self.stalled());
+                add(&mut lines, self.failing_services());
                 let map = self.map(left(&lines) / 2);
                 add(&mut lines, map);
                 let jobs = self.jobs(left(&lines));
@@ -116,6 +117,11 @@ impl<'a> Frame<'a> {
         let more = stalled.count.saturating_sub(MAX_STALLED_JOBS as u64);
         let more = (more > 0).then(|| format!("  and {}: ares queue", counted(more, "more stalled job")));
         stalled.first.iter().take(MAX_STALLED_JOBS).filter_map(line).chain(more).collect()
+    }
+
+    fn failing_services(&self) -> Vec<String> {
+        let services = self.overview.failing_services.iter().take(MAX_STALLED_JOBS);
+        services.map(|it| self.styled("1;33", &self.fitted(&format!("! service {}: {}", it.name, it.reason)))).collect()
     }
 
     fn troubles(&self, most: usize) -> Vec<String> {

@@ -7,10 +7,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use proto::{Client, v1};
+use reports::overview::{self as summary, Mark, Tally};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use web::dashboard::summary::{self, Mark, Tally};
 
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, INTERRUPTED, Outcome};

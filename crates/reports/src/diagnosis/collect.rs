@@ -15,7 +15,7 @@ use tonic::Status;
 use super::Connect;
 
 /// For all agents together.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// Across all attempts and array tasks, like the next.
 const MAX_CONCURRENT_NODES: usize = 32;
 const MAX_EVIDENCE_BYTES: usize = 32 << 20;

@@ -8,12 +8,12 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use web::local::LocalDashboard;
 
-use crate::connect::{client, runtime, shown_user};
-use crate::exit::{FAILURE, Failure, Outcome};
-use crate::global::Global;
-use crate::output::{self, Format};
-use crate::process::signals::Signals;
-use crate::selectors::JobRef;
+use client::connect::{client, runtime, shown_user};
+use client::exit::{FAILURE, Failure, Outcome};
+use client::global::Global;
+use client::output::{self, Format};
+use client::process::signals::Signals;
+use client::selectors::JobRef;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -13,18 +13,12 @@ use diagnosis::{Evidence, PEER_LOST};
 use futures::future::{join_all, join3};
 use proto::client::Transport;
 use proto::v1;
-use tokio::sync::Semaphore;
 use vocabulary::{JobState, Verdict};
 
-use crate::api::jobs::fetch;
-use crate::api::output::agent::watch_with_permit;
-use crate::rpc::RpcClient;
-use crate::state::Host;
+pub use collect::TIMEOUT;
 pub(crate) use collect::fetch_report;
-use collect::{ATTEMPT_TAIL_BYTES, Collector, TIMEOUT};
+use collect::{ATTEMPT_TAIL_BYTES, Collector};
 
-/// Per replica.
-const MAX_CONCURRENT_DIAGNOSES: usize = 8;
 /// The earliest failed attempts that are examined, in addition to the last one.
 const MAX_EARLY_ATTEMPTS: usize = 3;
 const MAX_NOTES: usize = 4;
@@ -50,32 +44,6 @@ pub fn applies(job: &v1::Job) -> bool {
         return sweep::failed_count(job) > 0;
     }
     job.state != JobState::Succeeded && (is_running(job) || !failed_attempts(job).is_empty())
-}
-
-/// `None` if there is nothing to diagnose, or the caller may not read the job's logs.
-pub(crate) async fn for_caller(rpc: &RpcClient, host: &dyn Host, job_id: u64) -> Option<Diagnosis> {
-    // Requesting a permit in vain would add a denied call to the audit log.
-    let request = v1::GetJobRequest { job_id, ..Default::default() };
-    let job = rpc.read(|rpc| async move { rpc.jobs().get_job(request).await }).await.ok()?;
-    if !applies(&job) || !job.details_for.is_empty() {
-        return None;
-    }
-    static SLOTS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_DIAGNOSES);
-    let Ok(_slot) = tokio::time::timeout(TIMEOUT, SLOTS.acquire()).await else {
-        let summary = "the replica is busy with other diagnoses; try again".into();
-        return Some(Diagnosis { summary, attempt: job.attempt, ..Default::default() });
-    };
-    let fetch = |id: u64| async move {
-        let (job, _) = watch_with_permit(rpc, id).await.ok()?;
-        // Without a permit, an agent on this host would authorise the call by the replica's account.
-        (!host.is_secure() || job.permit.is_some()).then_some(job)
-    };
-    let connect = |node: &str| host.agent(node);
-    if job.array.is_some() {
-        let failed = fetch::ended_tasks(rpc, job_id, &sweep::OUTCOMES).await.ok()?;
-        return Some(sweep::diagnose(&job, &failed.ranges, fetch, &connect).await);
-    }
-    diagnose(&fetch(job_id).await?, &connect).await
 }
 
 /// In a secure cluster, `job` must carry a permit for its output.

@@ -1,14 +1,14 @@
-//! The explanation below the table of `ares cluster status` when replicas are missing.
+//! What it means for the cluster that replicas are missing.
 
 use proto::v1;
+
+use super::StatusReplies;
 
 const NO_LEADER: &str = "Nothing can be submitted or changed until a leader is elected, which normally takes \
      seconds. If this persists, check the logs of the reachable replicas.";
 
 /// A leader that heard a majority this recently may still have one: a read tells ([`has_leader_by_hearsay`]).
 const QUORUM_TIMEOUT_MS: u64 = 3_000;
-
-type StatusReplies = [(String, Result<v1::StatusReply, proto::Error>)];
 
 /// The voters of the newest membership: how many answer this client, and what the others are called.
 struct Voters {
@@ -23,6 +23,11 @@ impl Voters {
 
     fn needed(&self) -> usize {
         self.all() / 2 + 1
+    }
+
+    fn describe_missing(&self) -> String {
+        let down = self.down.len();
+        format!("{down} of {} voting replicas {} not respond: {}", self.all(), does(down), self.down.join(", "))
     }
 }
 
@@ -83,16 +88,26 @@ pub fn join_hint(is_secure: bool) -> &'static str {
     if is_secure { "ares invite --replica prints the command" } else { "ares server --join, with a new --dir" }
 }
 
+/// One sentence about the voters that are down. Behind a firewall, unreachable ones need not be.
+pub fn short_warning(found: &StatusReplies) -> Option<String> {
+    let voters = voters(found)?;
+    if voters.down.is_empty() || follows_one_unseen(found).is_some() {
+        return None;
+    }
+    let quorum = if voters.up < voters.needed() { "NO QUORUM: " } else { "" };
+    Some(format!("{quorum}{}.", voters.describe_missing()))
+}
+
 /// One paragraph about the voters that don't answer, or about a missing leader, and what to do; `None` if all is well.
 pub fn warning(found: &StatusReplies, is_secure: bool) -> Option<String> {
     let voters = voters(found)?;
-    let (all, needed, up, down) = (voters.all(), voters.needed(), voters.up, &voters.down);
+    let Voters { up, ref down } = voters;
+    let needed = voters.needed();
     let leads = replies(found).any(|reply| reply.role == "LEADER");
     if down.is_empty() {
         return (!leads).then(|| format!("All voting replicas respond, but there is no leader. {NO_LEADER}"));
     }
-    let missing =
-        format!("{} of {all} voting replicas {} not respond: {}", down.len(), does(down.len()), down.join(", "));
+    let missing = voters.describe_missing();
     if let Some(leader) = follows_one_unseen(found) {
         return Some(format!(
             "{missing}. However, a majority follows {leader}: the cluster works, and your requests are forwarded to \

@@ -3,7 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use api_model::tasks::nth_of;
+use api_model::sweep::Sweep;
+use api_model::tasks::Task;
 use api_model::view::{Diagnosis, ErrorGroup, FailedTask, RankError};
 use futures::{StreamExt, stream};
 use proto::v1;
@@ -20,33 +21,31 @@ const MAX_CONCURRENT_TASKS: usize = 16;
 const TASK_TAIL_BYTES: u64 = 32 << 10;
 const MAX_ITEM_CHARS: usize = 500;
 
-pub(crate) fn failed_count(job: &v1::Job) -> u32 {
+pub fn failed_count(job: &v1::Job) -> u32 {
     job.array.map_or(0, |tasks| tasks.failed + tasks.timed_out)
 }
 
 /// `failed` are the tasks with one of the [`OUTCOMES`]. `fetch` returns a job with a permit for its output.
 pub async fn diagnose<F: Future<Output = Option<v1::Job>>>(
-    array: &v1::Job,
+    sweep: &Sweep,
     failed: &[v1::IndexRange],
     fetch: impl Fn(u64) -> F,
     connect: Connect<'_>,
 ) -> Diagnosis {
     let (collector, fetch) = (&Collector::new(connect), &fetch);
-    let tasks = stream::iter(sample(array, failed)).map(|id| async move {
+    let tasks = stream::iter(sample(sweep, failed)).map(|task| async move {
         collector.check_limits().ok()?;
-        examine(collector, &timeout_at(collector.deadline, fetch(id)).await.ok()??).await
+        examine(collector, task, &timeout_at(collector.deadline, fetch(task.id)).await.ok()??).await
     });
     let examined: Vec<_> = tasks.buffer_unordered(MAX_CONCURRENT_TASKS).collect().await;
-    summarize(array, examined.into_iter().flatten().collect())
+    summarize(sweep.array(), examined.into_iter().flatten().collect())
 }
 
-/// Job IDs.
-fn sample(array: &v1::Job, failed: &[v1::IndexRange]) -> Vec<u64> {
-    let Some(all) = array.spec.as_ref().and_then(|spec| spec.array.as_ref()) else { return Vec::new() };
+fn sample(sweep: &Sweep, failed: &[v1::IndexRange]) -> Vec<Task> {
     let count: usize = failed.iter().map(|range| (range.first..=range.last).count()).sum();
     let indexes = failed.iter().flat_map(|range| range.first..=range.last);
     let sample = indexes.step_by(count.div_ceil(MAX_EXAMINED_TASKS).max(1));
-    sample.filter_map(|index| Some(array.id + 1 + u64::from(nth_of(&all.ranges, index)?))).collect()
+    sample.filter_map(|index| sweep.task(index)).collect()
 }
 
 struct Examined {
@@ -56,7 +55,7 @@ struct Examined {
 }
 
 /// A retry may fail only because of what the first attempt left behind, so that one counts.
-async fn examine(collector: &Collector<'_>, job: &v1::Job) -> Option<Examined> {
+async fn examine(collector: &Collector<'_>, task: Task, job: &v1::Job) -> Option<Examined> {
     let attempt = job.attempts.iter().find(|past| past.verdict == job.state).or(job.attempts.last())?;
     let mut found = None;
     if attempt.verdict == Verdict::Failed {
@@ -73,7 +72,7 @@ async fn examine(collector: &Collector<'_>, job: &v1::Job) -> Option<Examined> {
         (RankError { attempt: attempt.attempt, summary, message, ..Default::default() }, signature)
     });
     let item = (!job.item.is_empty()).then(|| job.item.chars().take(MAX_ITEM_CHARS).collect());
-    Some(Examined { task: FailedTask { index: job.array_index, item }, error, signature })
+    Some(Examined { task: FailedTask { index: task.index, task: task.label(), item }, error, signature })
 }
 
 fn summarize(array: &v1::Job, mut examined: Vec<Examined>) -> Diagnosis {

@@ -1,22 +1,20 @@
 //! Fetches the tasks of an array, and the end of their output from its agent.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_model::sweep::Sweep;
 use api_model::tasks::Task;
 use api_model::view::{Clock, Ran, TaskRow};
 use futures::{StreamExt, stream};
-use proto::v1;
 use proto::v1::agent_logs_client::AgentLogsClient;
+use proto::{abroad, v1};
 use tonic::{Code, Status};
 use vocabulary::{JobState, Verdict};
 
 use super::values;
-use crate::api::output::agent::RankAgent;
 use crate::diagnosis::{Connect, fetch_report};
-use crate::state::locked;
 
 const MAX_CONCURRENT_TASKS: usize = 32;
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -122,22 +120,31 @@ struct Agents<'a> {
     unreachable: Mutex<BTreeMap<String, String>>,
 }
 
+/// The token of the job's newest attempt and the node of its first rank, if that has started.
+fn newest_output(job: &v1::Job) -> Option<(u64, &str)> {
+    if job.token != 0 {
+        return if job.started_clock_ms == 0 { None } else { Some((job.token, &job.parts.first()?.node)) };
+    }
+    let last = job.attempts.last()?;
+    if Verdict::parse(&last.verdict).is_launch_failure() { None } else { Some((last.token, last.nodes.first()?)) }
+}
+
 impl Agents<'_> {
+    fn unreachable(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        self.unreachable.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The newest first, without empty ones.
     async fn last_lines(&self, job: &v1::Job) -> Result<Vec<String>, String> {
-        let is_starting = job.token != 0 && job.started_clock_ms == 0;
-        let never_ran =
-            job.token == 0 && job.attempts.last().is_none_or(|last| Verdict::parse(&last.verdict).is_launch_failure());
-        let Some(source) = RankAgent::find(job, None, 0).ok().filter(|_| !is_starting && !never_ran) else {
-            return Ok(Vec::new());
-        };
-        if let Some(error) = locked(&self.unreachable).get(&source.node) {
+        let Some((token, node)) = newest_output(job) else { return Ok(Vec::new()) };
+        if let Some(error) = self.unreachable().get(node) {
             return Err(error.clone());
         }
-        let agent = (self.connect)(&source.agent).map(AgentLogsClient::new);
+        let address = if abroad::is_abroad(node) { abroad::address(job.id, 0) } else { node.to_owned() };
+        let agent = (self.connect)(&address).map(AgentLogsClient::new);
         let request = v1::ReadLogRequest {
-            token: source.token,
-            permit: source.permit,
+            token,
+            permit: job.permit.clone(),
             tail_bytes: TAIL_BYTES as u64,
             report: true,
             ..Default::default()
@@ -149,9 +156,9 @@ impl Agents<'_> {
                 Ok(lines.filter(|line| !line.is_empty()).collect())
             }
             Err(status) => {
-                let error = format!("node {}: {}", source.node, status.message());
+                let error = format!("node {node}: {}", status.message());
                 if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
-                    locked(&self.unreachable).insert(source.node, error.clone());
+                    self.unreachable().insert(node.to_owned(), error.clone());
                 }
                 Err(error)
             }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use api_model::view;
 use proto::v1::{self, GpuState};
-
-use crate::theme::grouped;
+use vocabulary::text::grouped;
 
 /// Up to this many nodes, the map has a cell per GPU; beyond it, a cell per node.
 pub const IN_DETAIL: usize = 256;
@@ -110,7 +109,7 @@ impl Tally {
         Self::of(nodes.iter().map(Mark::of_machine))
     }
 
-    pub(super) fn by_gpu_type(nodes: &[v1::MachineGlance]) -> BTreeMap<&str, Self> {
+    pub fn by_gpu_type(nodes: &[v1::MachineGlance]) -> BTreeMap<&str, Self> {
         let mut types: BTreeMap<&str, Self> = BTreeMap::new();
         for node in nodes {
             for (slot, mark) in Mark::of_gpus(node).enumerate() {
@@ -146,8 +145,25 @@ impl Tally {
     }
 }
 
-pub(super) fn gpu_type(node: &v1::MachineGlance, slot: usize) -> &str {
+pub fn gpu_type(node: &v1::MachineGlance, slot: usize) -> &str {
     node.gpu_types.get(slot).or(node.gpu_types.last()).map_or("", String::as_str)
+}
+
+/// The thousandths of GPUs that each user holds on these nodes, the most first.
+pub fn gpu_milli_by_user<'a>(overview: &'a v1::Overview, nodes: &[v1::MachineGlance]) -> Vec<(&'a str, u64)> {
+    let mut held = BTreeMap::<u32, u64>::new();
+    for node in nodes {
+        for (slot, (job, user)) in (0..).zip(node.jobs.iter().zip(&node.users)) {
+            if *job != 0 && node.shares.iter().all(|share| share.slot != slot) {
+                *held.entry(*user).or_default() += u64::from(proto::gpu_share::MILLI_PER_GPU);
+            }
+        }
+        node.shares.iter().for_each(|share| *held.entry(share.user).or_default() += u64::from(share.milli));
+    }
+    let named = held.into_iter().filter_map(|(user, milli)| Some((&*overview.users.get(user as usize)?.name, milli)));
+    let mut users = Vec::from_iter(named);
+    users.sort_by_key(|(_, milli)| std::cmp::Reverse(*milli));
+    users
 }
 
 /// `1 node`, `1,200 nodes`.
@@ -164,15 +180,28 @@ fn are(count: u64) -> &'static str {
     if count == 1 { "is" } else { "are" }
 }
 
-/// The cluster in one sentence. Its numbers of GPUs add up to all of them.
+/// What to say above a page or a screen whose replica has had no leader since `since_unix_ms`.
+pub fn outage(since_unix_ms: i64, now_unix_ms: i64) -> String {
+    let age = vocabulary::text::span(now_unix_ms.saturating_sub(since_unix_ms).unsigned_abs() / 1_000 * 1_000);
+    format!("This replica cannot reach a leader with a quorum. This is the last known state, from {age} ago.")
+}
+
+/// The [`headline`], after a warning if it is out of date.
 pub fn sentence(overview: &v1::Overview) -> String {
+    if overview.cut_off_since_unix_ms == 0 {
+        return headline(overview);
+    }
+    format!("{} {}", outage(overview.cut_off_since_unix_ms, overview.now_unix_ms), headline(overview))
+}
+
+/// The cluster in one sentence. Its numbers of GPUs add up to all of them.
+pub fn headline(overview: &v1::Overview) -> String {
     let nodes = &overview.machines;
     let silent = nodes.iter().filter(|node| node.silent).count() as u64;
     let silent = (silent > 0).then(|| format!("{} {} unreachable", counted(silent, "node"), are(silent)));
     let clauses: Vec<String> =
         [Some(of_gpus(overview)), silent, Some(of_queue(overview))].into_iter().flatten().collect();
-    let before = if overview.cut_off { "This replica cannot reach a leader. Last known state: " } else { "" };
-    format!("{before}{}.", clauses.join("; "))
+    format!("{}.", clauses.join("; "))
 }
 
 fn of_gpus(overview: &v1::Overview) -> String {
@@ -224,7 +253,7 @@ pub fn within(unix_ms: i64, now: i64) -> String {
 }
 
 /// `25 min`, `2 h 5 min`; from two days on, rounded up, `3 d 4 h`.
-pub(super) fn minutes(minutes: u64) -> String {
+pub fn minutes(minutes: u64) -> String {
     match minutes {
         ..60 => format!("{minutes} min"),
         60..2_880 => vocabulary::text::span(minutes * 60_000),
@@ -286,12 +315,12 @@ pub fn trouble(node: &v1::MachineGlance) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use GpuState::{Free, Gone, Held, Out, SetAside, Sick, Silent};
 
     use super::*;
 
-    pub(in super::super) fn machine(name: &str, gpus: &[GpuState]) -> v1::MachineGlance {
+    fn machine(name: &str, gpus: &[GpuState]) -> v1::MachineGlance {
         let (silent, out) = (gpus.contains(&Silent), gpus.contains(&Out));
         let gpus = gpus.iter().map(|gpu| i32::from(*gpu)).collect();
         v1::MachineGlance { name: name.to_owned(), gpus, silent, out, ..Default::default() }
@@ -329,8 +358,8 @@ pub(super) mod tests {
             "0 jobs are running on 2 nodes without GPUs; no jobs are waiting."
         );
         assert_eq!(sentence_for(&[], 2, &[-1, -1]), "No nodes have joined; 2 jobs are waiting.");
-        let cut_off = sentence(&v1::Overview { cut_off: true, ..Default::default() });
-        assert!(cut_off.starts_with("This replica cannot reach a leader."), "{cut_off}");
+        let cut_off = sentence(&v1::Overview { cut_off_since_unix_ms: 1, ..Default::default() });
+        assert!(cut_off.starts_with("This replica cannot reach a leader"), "{cut_off}");
         assert_eq!([125, 2_880, 2_881].map(minutes), ["2 h 5 min", "2 d", "2 d 1 h"]);
     }
 
