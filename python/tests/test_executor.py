@@ -6,6 +6,7 @@ import asyncio
 import concurrent.futures
 import functools
 import hashlib
+import importlib.util
 import multiprocessing
 import os
 import random
@@ -144,9 +145,12 @@ def test_a_machine_needs_no_package(cluster: Cluster, tmp_path: Path) -> None:
     bare.write_text(f'#!/bin/sh\nexec "{sys.executable}" -I -S "$@"\n')
     bare.chmod(0o755)
     with Executor(cluster, python=str(bare)) as pool:
-        future: JobFuture[Any] = pool.submit(lambda: (hasattr(sys.modules["cloudpickle"], "__file__"), lambda: 7))
-        is_installed, function = future.result(SOON)
-    assert (is_installed, function()) == (False, 7)
+        future: JobFuture[Any] = pool.submit(lambda: (importlib.util.find_spec("cloudpickle"), lambda: 7))
+        installed, function = future.result(SOON)
+        # These imports would be most of a short task's time.
+        slow = {"cloudpickle", "re", "typing", "traceback"}
+        assert list(pool.map(lambda n: (n, slow & sys.modules.keys()), [1], timeout=SOON)) == [(1, set())]
+    assert (installed, function()) == (None, 7)
     with Executor(cluster, python="python0.1") as pool, pytest.raises(JobFailed, match=r"python0\.1.*No such file"):
         pool.submit(int).result(SOON)
     with pytest.raises(RuntimeError, match="after shutdown"):

@@ -17,6 +17,7 @@ from ._errors import (
     AresError,
     CannotRunWarning,
     JobFailed,
+    NoResult,
     Refused,
     RemoteTraceback,
     TaskError,
@@ -24,7 +25,8 @@ from ._errors import (
     Unreachable,
     WorkChanged,
 )
-from ._executor import Executor, JobFuture
+from ._executor import Executor
+from ._futures import JobFuture
 from ._job import Job
 from ._options import Changes, Options
 from ._service import Service
@@ -39,6 +41,7 @@ __all__ = [
     "Job",
     "JobFailed",
     "JobFuture",
+    "NoResult",
     "Options",
     "Refused",
     "RemoteTraceback",

@@ -1,110 +1,149 @@
-"""Packs calls of a function into the scripts of jobs, and reads what these leave."""
+"""Pickles the calls of a function, and packs them into jobs."""
 
 from __future__ import annotations
 
-import ast
-import base64
-import functools
-import inspect
-import linecache
+import array
+import binascii
+import io
 import os
 import pickle
-import re
 import site
 import sys
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from types import FunctionType, ModuleType
-from typing import IO, Any, NamedTuple
+from typing import Any
 
 import cloudpickle
 
-from . import _environment, _runner
-from ._errors import RemoteTraceback, TaskError
+from . import _script
+from ._runner import LENGTH_BYTES, Task, frame
+from ._spool import Spool
 
 Call = tuple[Sequence[object], Mapping[str, object]]
 
-# The most that a job's command, variables and script may have together.
+# The most that a job's command, variables, script and items may have together.
 JOB_BYTES = 256 << 10
-# Arguments that share an upload. Each of their tasks unpacks all of them.
-BATCH_BYTES = 8 << 20
-VERSION = "{}.{}".format(*sys.version_info)
 
 
-class Interpreter(NamedTuple):
-    """The Python that makes the calls."""
+class Calls:
+    """Pickles that are dealt to tasks in turn. A task's number is its *place*.
 
-    # An absolute path, or a name in PATH.
-    name: str
-    # What its sys.prefix must be. Empty if the user has chosen it.
-    prefix: str = ""
+    `run` is the function that a task executes, and `function` what all tasks get.
+    """
+
+    def __init__(
+        self, run: Callable[[Task], object], function: object, records: Iterable[object], most_tasks: int = sys.maxsize
+    ) -> None:
+        self.run = run
+        self.function: bytes = cloudpickle.dumps(function)
+        self._spool = Spool()
+        self._offsets = array.array("q")
+        # The bytes of each task's frames.
+        self.sizes: list[int] = []
+        buffer = io.BytesIO()
+        pickler = cloudpickle.Pickler(buffer)
+        for nth, record in enumerate(records):
+            buffer.seek(0)
+            buffer.truncate()
+            pickler.clear_memo()
+            pickler.dump(record)
+            self._offsets.append(self._spool.append(buffer.getvalue()))
+            if nth < most_tasks:
+                self.sizes.append(0)
+            self.sizes[nth % most_tasks] += LENGTH_BYTES + buffer.tell()
+        self.tasks = len(self.sizes)
+        self.records = len(self._offsets)
+
+    def share_of(self, place: int) -> range:
+        return range(place, self.records, self.tasks)
+
+    def all_pickles(self) -> Iterator[bytes]:
+        yield self.function
+        yield from map(self._spool.read, self._offsets)
+
+    def frames_of(self, place: int) -> Iterator[bytes]:
+        return (frame(self._spool.read(self._offsets[nth])) for nth in self.share_of(place))
 
 
-class Batch(NamedTuple):
+@dataclass(frozen=True)
+class Batch:
     """The tasks of one job."""
 
+    # By their indexes.
+    places: Mapping[int, int]
     script: str
-    tasks: int
-    # For its upload, if the calls do not fit into the script.
-    calls: bytes = b""
+    # What its upload must have, in pieces, if the calls do not fit into the script.
+    upload: Iterable[bytes] = ()
+    upload_bytes: int = 0
 
 
-def batches(
-    function: Callable[..., object],
-    tasks: Sequence[Sequence[Call]],
-    python: Interpreter,
-    room: int,
-    fields: Mapping[str, Any],
-) -> list[Batch]:
-    """As few jobs as hold the tasks, with scripts of at most `room` bytes."""
-    # multiprocessing imports the script again in each child that it does not fork.
-    head = f"#!/usr/bin/env {python.name}\n{_source(_runner)}\nif __name__ == '__main__': "
-    head += f"main({VERSION!r}, {python.prefix!r}, "
-    # Four bytes become five characters.
-    most = (room - len(head.encode()) - 64) * 4 // 5
-    shared = (_source(cloudpickle.cloudpickle), _paths(fields.get("upload")), cloudpickle.dumps(function))
-    pickled = [cloudpickle.dumps(calls) for calls in tasks]
-
-    def inline(part: list[bytes]) -> list[Batch]:
-        if packed := _packed(pickle.dumps((*shared, part)), most):
-            return [Batch(f"{head}{base64.b85encode(packed).decode()!r})\n", len(part))]
-        if len(part) == 1:
-            raise OverflowError
-        return inline(part[: len(part) // 2]) + inline(part[len(part) // 2 :])
-
-    def uploaded(part: list[bytes]) -> list[Batch]:
-        if len(part) > 1 and sum(map(len, part)) > BATCH_BYTES:
-            return uploaded(part[: len(part) // 2]) + uploaded(part[len(part) // 2 :])
+class Packer:
+    def __init__(self, calls: Calls, python: _script.Interpreter, fields: Mapping[str, Any], room: int) -> None:
+        """`room` is the most bytes of a script."""
+        self._calls = calls
+        self._python = python
+        self._shared = (*_script.pickler_sources(), _paths(fields.get("upload")), calls.function)
         # A job with an upload starts in it, so the runner changes to the directory itself.
-        directory = "." if "upload" in fields else fields.get("directory", ".")
-        return [Batch(f"{head}None, {directory!r})\n", len(part), pickle.dumps((*shared, part)))]
+        self._directory: str = "." if "upload" in fields else fields.get("directory", ".")
+        # Three bytes become four characters.
+        self._most_packed = (room - len(self._make_script(None).encode())) * 3 // 4
 
-    try:
-        return inline(pickled) if pickled else []
-    except OverflowError:
-        return uploaded(pickled)
+    def _make_script(self, packed: bytes | None) -> str:
+        if packed is None:
+            return _script.make_script(self._python, self._calls.run, None, self._directory)
+        return _script.make_script(self._python, self._calls.run, binascii.b2a_base64(packed, newline=False).decode())
 
-
-def _packed(data: bytes, most: int) -> bytes | None:
-    """None as soon as it is clear that they don't fit."""
-    packer, packed = zlib.compressobj(), b""
-    for at in range(0, len(data), JOB_BYTES):
-        packed += packer.compress(data[at : at + JOB_BYTES])
-        if len(packed) > most:
+    def pack_scripts(self, places: Mapping[int, int]) -> list[Batch] | None:
+        """As few jobs as hold the tasks in their scripts. None if one task is too large for that."""
+        if batch := self.pack_script(places):
+            return [batch]
+        if len(places) == 1:
             return None
-    packed += packer.flush()
-    return packed if len(packed) <= most else None
+        first, second = _halves(places)
+        batches = self.pack_scripts(first)
+        rest = batches and self.pack_scripts(second)
+        return batches + rest if batches and rest else None
+
+    def pack_script(self, places: Mapping[int, int]) -> Batch | None:
+        packer = zlib.compressobj()
+        packed = bytearray()
+        for piece in self._pieces(places):
+            for at in range(0, len(piece), JOB_BYTES):
+                packed += packer.compress(piece[at : at + JOB_BYTES])
+                if len(packed) > self._most_packed:
+                    return None
+        packed += packer.flush()
+        return Batch(places, self._make_script(bytes(packed))) if len(packed) <= self._most_packed else None
+
+    def pack_uploads(self, places: Mapping[int, int], most_bytes: int) -> list[Batch]:
+        """Only the upload of a single task has more than `most_bytes`."""
+        size = self.upload_bytes(places)
+        if len(places) > 1 and size > most_bytes:
+            return [batch for half in _halves(places) for batch in self.pack_uploads(half, most_bytes)]
+        return [Batch(places, self._make_script(None), self._pieces(places), size)]
+
+    def upload_bytes(self, places: Mapping[int, int]) -> int:
+        return len(self._header(places)) + sum(self._calls.sizes[place] for place in places.values())
+
+    def _header(self, places: Mapping[int, int]) -> bytes:
+        extents = {}
+        offset = 0
+        for index, place in places.items():
+            extents[index] = (offset, len(self._calls.share_of(place)))
+            offset += self._calls.sizes[place]
+        return frame(pickle.dumps((*self._shared, extents)))
+
+    def _pieces(self, places: Mapping[int, int]) -> Iterator[bytes]:
+        yield self._header(places)
+        for place in places.values():
+            yield from self._calls.frames_of(place)
 
 
-@functools.cache
-def _source(module: ModuleType) -> str:
-    """Without comments and documentation: each job carries it."""
-    tree = ast.parse(inspect.getsource(module))
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.ClassDef | ast.Module) and ast.get_docstring(node):
-            node.body = node.body[1:] or [ast.Pass()]
-    return ast.unparse(tree)
+def _halves(places: Mapping[int, int]) -> tuple[dict[int, int], dict[int, int]]:
+    pairs = list(places.items())
+    return dict(pairs[: len(pairs) // 2]), dict(pairs[len(pairs) // 2 :])
 
 
 def _paths(upload: str | None) -> list[str]:
@@ -117,45 +156,3 @@ def _paths(upload: str | None) -> list[str]:
     # Relative paths are within the upload.
     root, real = Path(upload).resolve(), [Path(path).resolve() for path in own]
     return [*(str(path.relative_to(root) if path.is_relative_to(root) else path) for path in real), "."]
-
-
-def environment() -> dict[str, str]:
-    """Variables with which a job starts on a machine that has this Python, as with `ares submit`."""
-    found = {_environment.PATH_PREPEND: os.path.dirname(sys.executable)}
-    if sys.prefix != sys.base_prefix:
-        found["VIRTUAL_ENV"] = sys.prefix
-    elif os.path.isdir(os.path.join(sys.prefix, "conda-meta")):
-        found["CONDA_PREFIX"] = sys.prefix
-    return found
-
-
-def outcome(file: IO[bytes], job: int, function: object) -> list[Any] | Exception:
-    """The results of a task's calls, or the exception that one of them raised."""
-    raised: str | None = pickle.load(file)
-    if raised is None:
-        results: list[Any] = pickle.load(file)
-        return results
-    try:
-        error = pickle.load(file)
-    except Exception:
-        error = None
-    stands = error if isinstance(error, Exception) else TaskError(raised.rstrip().rpartition("\n")[2])
-    stands.__cause__ = RemoteTraceback(f"in job {job}\n{_with_sources(raised.rstrip(), function)}")
-    return stands
-
-
-def _with_sources(trace: str, function: object) -> str:
-    """cloudpickle drops the names of files. Those of the function and of its neighbours are known here."""
-    function = function.func if isinstance(function, functools.partial) else function
-    near = [function, *getattr(function, "__globals__", {}).values()]
-    codes = [it.__code__ for it in near if type(it) is FunctionType]
-
-    def named(frame: re.Match[str]) -> str:
-        line, name = int(frame[1]), frame[2]
-        for code in codes:
-            if code.co_name == name and any(line == its for _, _, its in code.co_lines()):
-                source = linecache.getline(code.co_filename, line).strip()
-                return f'File "{code.co_filename}", line {line}, in {name}' + (source and f"\n    {source}")
-        return frame[0]
-
-    return re.sub(r'File "<dynamic-code>", line (\d+), in (.*)', named, trace)

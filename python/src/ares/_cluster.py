@@ -8,11 +8,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 from . import _environment, _needed_variables, _options, _parent, _project, _settings, _sweeps, _umask
 from ._errors import CannotRunWarning, pass_on_warning
-from ._job import Job, once, pages, warn_of_remainder
+from ._job import Job, warn_of_remainder
 from ._options import Options
+from ._pages import once, pages
 from ._scripts import Scripts
 from ._service import Service, service_path
 from ._transport import AGENT_ANSWERS_S, Messages, Request, Transport
@@ -72,7 +74,7 @@ class Cluster:
             submission = Upload(self._transport, submission, project.env_files).send(submission)
         answer = self.request("POST", "/v1/jobs", _umask.added(submission), key=key)
         pass_on_warning(answer)
-        return self.job(answer["id"])
+        return Job(self._transport, answer["id"])
 
     def preview(self, command: Sequence[str | os.PathLike[str]], **options: Unpack[Options]) -> dict[str, Any]:
         """When and where the job would start, as `Job.why` tells it. Nothing is submitted."""
@@ -82,9 +84,14 @@ class Cluster:
         why: dict[str, Any] = self.request("POST", "/v1/preview", submission)
         return why
 
-    def job(self, id: int) -> Job:
-        """The job with this id."""
-        return Job(self._transport, id)
+    def job(self, id: int | str) -> Job:
+        """The job that `ares show` finds for 17, "17_2", "last", a name, or a name and an index such as "tune_2".
+
+        Raises `Refused` with the reason NOT_FOUND if there is none.
+        """
+        if id == "":
+            raise ValueError("id='': expected the ID or the name of a job")
+        return Job(self._transport, self.request("GET", f"/v1/job-names/{quote(str(id), safe='')}")["id"])
 
     def jobs(
         self,

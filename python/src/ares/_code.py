@@ -101,7 +101,7 @@ def variables_read(function: object) -> set[str]:
     note(getattr(function, "__code__", None))
     names = set()
     for code in codes:
-        steps = [it for it in _all_instructions(code) if it.opname != "PUSH_NULL" and it.argval not in MAPPING_READERS]
+        steps = [it for it in all_instructions(code) if it.opname != "PUSH_NULL" and it.argval not in MAPPING_READERS]
         for reader, name, following in zip(steps, steps[1:], steps[2:], strict=False):
             is_read = reader.argval in ("environ", "getenv") and following.opname != "STORE_SUBSCR"
             if is_read and name.opname == "LOAD_CONST" and isinstance(name.argval, str):
@@ -157,7 +157,7 @@ class _Walk:
 
     def _function(self, it: FunctionType) -> object:
         names = set()
-        for instruction in _all_instructions(it.__code__):
+        for instruction in all_instructions(it.__code__):
             if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
                 names.add(instruction.argval)
             elif instruction.opname == "IMPORT_NAME":
@@ -199,11 +199,11 @@ def _enclosed(function: FunctionType) -> list[object]:
     return values
 
 
-def _all_instructions(code: CodeType) -> Iterator[dis.Instruction]:
+def all_instructions(code: CodeType) -> Iterator[dis.Instruction]:
     yield from dis.get_instructions(code)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _all_instructions(constant)
+            yield from all_instructions(constant)
 
 
 def _instructions(code: CodeType) -> object:

@@ -6,6 +6,8 @@ import signal
 import warnings
 from typing import Any
 
+from ._advice import reword_advice, reword_detail
+
 
 class AresError(Exception):
     """The base of all errors of this package."""
@@ -18,8 +20,8 @@ class Refused(AresError):
         super().__init__(problem)
         self.status: int = problem["status"]
         self.reason: str = problem["reason"]
-        self.detail: str = problem["detail"]
-        self.advice: str | None = problem.get("advice")
+        self.detail = reword_detail(problem["detail"])
+        self.advice = reword_advice(problem.get("advice"))
         self.fields: dict[str, str] = {wrong["field"]: wrong["detail"] for wrong in problem.get("fields", ())}
         self.retry_after_ms: int | None = problem.get("retry_after_ms")
 
@@ -75,6 +77,20 @@ class JobFailed(AresError):
             told.append(next((it.name for it in signal.Signals if it == number), f"signal {number}"))
         told.extend(attempt["text"] for attempt in self.job["attempts"][-1:] if attempt["text"])
         return "; ".join(told)
+
+
+class NoResult(AresError):
+    """A job succeeded, but its value is not on its node. `was_removed`: `remove_files` or `ares rm` has deleted it."""
+
+    def __init__(self, job_id: int, was_removed: bool) -> None:
+        super().__init__(job_id, was_removed)
+        self.job_id = job_id
+        self.was_removed = was_removed
+
+    def __str__(self) -> str:
+        if self.was_removed:
+            return f"job {self.job_id} succeeded, but its value was removed with its files"
+        return f"job {self.job_id} succeeded, but has no value: its files have expired, or no function returned one"
 
 
 class TaskError(AresError):

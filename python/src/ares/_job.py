@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import filecmp
-import http.client
 import json
 import math
 import os
-import tempfile
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import timedelta
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
-from . import _calls, _options
-from ._errors import JobFailed, Refused, TooLarge, pass_on_warning
+from . import _options, _results, _tasks
+from ._errors import Refused, TooLarge, pass_on_warning
+from ._files import Files
 from ._options import Changes
-from ._runner import RESULT
 from ._transport import AGENT_ANSWERS_S, ANSWERS_S, Messages, Request, Transport
 
 if TYPE_CHECKING:
@@ -30,36 +28,15 @@ if TYPE_CHECKING:
 WAITS_S = 20.0
 # A replica reads the output of every task before it answers with their table.
 TABLE_ANSWERS_S = 120.0
-# Bytes of a result that are held in memory before they are read; and of the output that an error shows.
-IN_MEMORY = 16 << 20
-TAIL_BYTES = 2_000
 # Tasks of an array whose files are copied at a time.
 PARALLEL_TASKS = 8
-# The largest array whose files are listed or copied in one call.
-MAX_VISITED_TASKS = 100_000
-
-
-def pages(transport: Transport, path: str, name: str, query: dict[str, object]) -> Iterator[dict[str, Any]]:
-    """The items of a list, page by page."""
-    page = None
-    while True:
-        answer = transport.json(Request("GET", path, {**query, "page": page}, answers_s=AGENT_ANSWERS_S))
-        yield from answer[name]
-        if (page := answer["next_page"]) is None:
-            return
-
-
-def once(jobs: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Without repetitions: a job that goes to history between two pages is listed again there."""
-    seen: set[int] = set()
-    for job in jobs:
-        if job["id"] not in seen:
-            seen.add(job["id"])
-            yield job
 
 
 class Job:
-    """A job, an array or one of its tasks. `Cluster.submit` and `Cluster.job` return one."""
+    """A job, an array or one of its tasks. `Cluster.submit` and `Cluster.job` return one.
+
+    An array stands for its sweep: a task that did not succeed is replaced by its rerun.
+    """
 
     def __init__(self, transport: Transport, id: int) -> None:
         self.id = id
@@ -100,7 +77,7 @@ class Job:
 
     def result(self, timeout: float | None = None) -> Any:
         """The value of a job or task that an `Executor` submitted for one call, as its future would have it."""
-        if "tasks" in (self.show()["array"] or {}):
+        if _tasks.is_array(self.show()):
             raise ValueError(f"job {self.id} is an array: results() has all its values, task(INDEX).result() one")
         values = self.results(timeout)
         if len(values) != 1:
@@ -113,36 +90,13 @@ class Job:
         Raises the first exception. Reading a result can run code: ask only for jobs that you trust.
         """
         job = self.wait(timeout)
-        if "tasks" in (job["array"] or {}):
-            own = (Job(self._transport, self.id + 1 + nth) for nth in range(job["array"]["tasks"]))
-            reruns = self._reruns(job["array"])
-            tasks = (reruns.get(task.id, task) for task in own)
-            return [value for task in tasks for value in task.results()]
-        left = self._left(job["result"]["outcome"], None)
-        if isinstance(left, Exception):
-            raise left
-        return left
-
-    def _left(self, outcome: str, function: object) -> list[Any] | Exception:
-        """The values of the calls of a task that has ended so, or why there are none."""
-        if outcome in ("SUCCEEDED", "FAILED"):
-            with tempfile.SpooledTemporaryFile(IN_MEMORY) as file:
-                try:
-                    self.copy(RESULT, file, rank=0)
-                except Refused as refusal:
-                    if refusal.status != 404:
-                        raise
-                else:
-                    file.seek(0)
-                    left = _calls.outcome(file, self.id, function)
-                    # Another process than the first one may have failed.
-                    if outcome == "SUCCEEDED" or isinstance(left, Exception):
-                        return left
-        try:
-            output = "".join(self.logs(tail=TAIL_BYTES))
-        except Refused as refusal:
-            output = "" if outcome != "SUCCEEDED" else f"({refusal.detail})"
-        return JobFailed(self.show(), output)
+        if _tasks.is_array(job):
+            tasks = _tasks.standing_tasks(self._transport, job).values()
+            return [value for task in tasks for value in Job(self._transport, task.id).results()]
+        values = _results.read_values(self, job["result"]["outcome"], None)
+        if isinstance(values, Exception):
+            raise values
+        return values
 
     def item(self) -> Any:
         """What this task of a sweep is about: its value of `items`, or its line. None for other jobs."""
@@ -155,7 +109,7 @@ class Job:
         answer = self._transport.json(Request("GET", f"{self._path}/tasks", {"outcome": outcome}))
         if answer["more"]:
             raise TooLarge(f"these tasks of array {self.id} lie in more than {len(answer['indexes'])} ranges")
-        return [index for first, last in answer["indexes"] for index in range(first, last + 1)]
+        return list(_tasks.indexes_in(answer["indexes"]))
 
     def tasks(self, sort: str | None = None) -> list[dict[str, Any]]:
         """The rows of `ares show ARRAY --tasks -o json`: `index`, `state`, `parameters`, `values` and more.
@@ -295,15 +249,11 @@ class Job:
 
         If the final files of its persistent directory are unreachable, `allow_stale` reads a copy from before its end.
         """
-        query = {"rank": rank, "attempt": attempt, "allow_stale": allow_stale}
-        tasks = self._array_tasks()
-        if tasks is None:
-            return self._files(query)
-        listings = _read_tasks(tasks, ".", lambda index: tasks[index]._files(query))
-        return [{**file, "index": index} for index, files in listings.items() for file in files]
-
-    def _files(self, query: dict[str, Any]) -> list[dict[str, Any]]:
-        return list(pages(self._transport, f"{self._path}/files", "files", query))
+        files = Files(self._transport, self.id, rank, attempt, allow_stale)
+        if not _tasks.is_array(job := self.show()):
+            return files.list_below()
+        listings = _read_tasks(files, job, ".", lambda _, of_task: of_task.list_below())
+        return [{**file, "index": index} for index, listing in listings.items() for file in listing]
 
     def fetch(
         self,
@@ -314,75 +264,22 @@ class Job:
         attempt: int | None = None,
         allow_stale: bool = False,
     ) -> Path:
-        """Copies one of these files to a file, which it replaces, or into a directory. Returns the copy's path.
+        """Copies a file, a directory, or the matches of a pattern such as "out/*.pt" into the directory `to`.
 
-        Raises `FileExistsError` if the directory has another file of that name, and `Refused` with the reason CONFLICT
-        if the job's nodes wrote different files at the path and no `rank` chooses one.
+        Returns the path of the copy, or `to` for a pattern. One file can also be copied to a file, which it replaces.
+        So for one file, end `to` with a slash to name a directory that does not exist yet.
 
-        Missing directories are created. End `to` with a slash to name a directory that does not exist yet.
+        Raises `FileExistsError` if the directory has another file of a copy's name. Where the job's nodes wrote
+        different files at one path, each is copied as NAME.rankN; naming that file itself needs a `rank`.
 
-        For an array, copies the file of each task to `to/INDEX/`, and returns `to`. All tasks are tried before the
-        first error is raised.
+        For an array, copies from each task to `to/INDEX/`, and returns `to`. All tasks are tried before the first
+        error is raised.
         """
-        tasks = self._array_tasks()
-        if tasks is None:
-            return self._fetch_file(path, to, rank, attempt, allow_stale)
-
-        def fetch_task(index: int) -> None:
-            directory = Path(to, str(index))
-            directory.mkdir(parents=True, exist_ok=True)
-            tasks[index]._fetch_file(path, directory, rank, attempt, allow_stale)
-
-        _read_tasks(tasks, path, fetch_task)
+        files = Files(self._transport, self.id, rank, attempt, allow_stale)
+        if not _tasks.is_array(job := self.show()):
+            return files.fetch(path, to)
+        _read_tasks(files, job, path, lambda index, of_task: of_task.fetch(path, os.path.join(to, str(index), "")))
         return Path(to)
-
-    def _has_removed(self, path: str) -> bool:
-        covering = {PurePosixPath(path), *PurePosixPath(path).parents}
-        removals = self.show().get("removals", ())
-        return any(PurePosixPath(removed) in covering for removal in removals for removed in removal["paths"])
-
-    def _array_tasks(self) -> dict[int, Job] | None:
-        """An array's tasks, or their reruns, by index. None for another job."""
-        array = self.show()["array"] or {}
-        # A task has this key too, without the indexes.
-        if "indexes" not in array:
-            return None
-        if sum(last - first + 1 for first, last in array["indexes"]) > MAX_VISITED_TASKS:
-            raise TooLarge(f"array {self.id} has more than {MAX_VISITED_TASKS} tasks: use task(index) for each one")
-        indexes = (index for first, last in array["indexes"] for index in range(first, last + 1))
-        reruns = self._reruns(array)
-        return {index: reruns.get(id) or Job(self._transport, id) for id, index in enumerate(indexes, self.id + 1)}
-
-    def _reruns(self, array: dict[str, Any]) -> dict[int, Job]:
-        """By a task's ID, the rerun that replaces it. `array` is that key of `show()`."""
-        if not any(array[outcome] for outcome in ("failed", "timed_out", "cancelled", "skipped")):
-            return {}
-        reruns = self._get("/reruns")["reruns"]
-        first_id, jobs = self.id + 1, {}
-        for first, last in array["indexes"]:
-            for rerun in reruns:
-                if first <= rerun["index"] <= last:
-                    jobs[first_id + rerun["index"] - first] = Job(self._transport, rerun["id"])
-            first_id += last - first + 1
-        return jobs
-
-    def _fetch_file(
-        self, path: str, to: str | os.PathLike[str], rank: int | None, attempt: int | None, allow_stale: bool
-    ) -> Path:
-        is_directory = os.path.isdir(to) or os.fspath(to).endswith(os.sep)
-        target = Path(to, PurePosixPath(path).name) if is_directory else Path(to)
-        target.parent.mkdir(parents=True, exist_ok=True)
-        part = target.with_name(f".{target.name}.{os.getpid()}.part")
-        try:
-            with part.open("wb") as into:
-                self.copy(path, into, rank=rank, attempt=attempt, allow_stale=allow_stale)
-            if is_directory and target.exists() and not _are_equal(part, target):
-                advice = "remove it, choose another directory, or name the file itself as `to` to replace it"
-                raise FileExistsError(f"{target} exists and differs from {path} of job {self.id}: {advice}")
-            part.replace(target)
-        finally:
-            part.unlink(missing_ok=True)
-        return target
 
     def copy(
         self,
@@ -394,30 +291,13 @@ class Job:
         allow_stale: bool = False,
     ) -> None:
         """Writes one of these files into an open file that can seek, such as an `io.BytesIO`."""
-        start = into.tell()
-
-        def take(response: http.client.HTTPResponse) -> OSError | None:
-            into.seek(start)
-            while data := response.read(1 << 20):
-                try:
-                    into.write(data)
-                except OSError as error:
-                    # A full disk is no fault of the replica.
-                    return error
-            if response.length:
-                raise http.client.IncompleteRead(b"", response.length)
-            into.truncate()
-            return None
-
-        query = {"rank": rank, "attempt": attempt, "allow_stale": allow_stale}
-        request = Request("GET", f"{self._path}/files/{quote(path, safe='')}", query, answers_s=AGENT_ANSWERS_S)
-        if error := self._transport.read(request, take):
-            raise error
+        Files(self._transport, self.id, rank, attempt, allow_stale).copy(path, into)
 
     def remove_files(self, *paths: str) -> dict[str, list[str]]:
         """Deletes these files or directories of the job on all nodes. Without a path, deletes all of its files.
 
-        For an array, deletes those of all its tasks. The job must have ended or be held, and must not be an input.
+        For an array, deletes those of all its tasks and reruns. The job must have ended or be held, and must not be an
+        input. The value of an `Executor`'s task is one of its files.
         Waits up to 10 s for the nodes, and returns those that are still `deleting` or `unreachable`.
         """
         for path in paths:
@@ -445,22 +325,18 @@ def warn_of_remainder(removal: dict[str, list[Any]]) -> None:
 _T = TypeVar("_T")
 
 
-def _read_tasks(tasks: dict[int, Job], path: str, read: Callable[[int], _T]) -> dict[int, _T]:
-    """Calls `read` with each index. Skips the tasks whose `path` has been removed, unless no other is left."""
+def _read_tasks(files: Files, array: dict[str, Any], path: str, read: Callable[[int, Files], _T]) -> dict[int, _T]:
+    """Calls `read` for each task. Skips those whose `path` has been removed, unless no other is left."""
+    _tasks.check_task_count(array)
+    tasks = {index: replace(files, job=it.id) for index, it in _tasks.standing_tasks(files.transport, array).items()}
     with ThreadPoolExecutor(PARALLEL_TASKS) as pool:
-        futures = {index: pool.submit(read, index) for index in tasks}
+        futures = {index: pool.submit(read, index, task) for index, task in tasks.items()}
         kept = {
             index: future
             for index, future in futures.items()
-            if not (isinstance(future.exception(), Refused) and tasks[index]._has_removed(path))
+            if not (isinstance(future.exception(), Refused) and tasks[index].were_removed(path))
         }
     return {index: future.result() for index, future in (kept or futures).items()}
-
-
-def _are_equal(one: Path, other: Path) -> bool:
-    # filecmp remembers its results by the sizes and times of the files.
-    filecmp.clear_cache()
-    return filecmp.cmp(one, other, shallow=False)
 
 
 def _reason_field(reason: str | None) -> dict[str, str]:

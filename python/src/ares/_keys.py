@@ -10,15 +10,20 @@ from __future__ import annotations
 import collections
 import json
 import re
-from collections.abc import Container, Iterator, Mapping, Sequence
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
+from typing import Any
 
-from . import _code
+from . import _code, _tasks
 from ._cluster import Cluster
 from ._errors import Refused, WorkChanged
+from ._files import Files
 from ._job import Job
 from ._runner import RESULT
+from ._tasks import Task
 from ._transport import AGENT_SILENT
 
 KEY, CALLS, VERSION = "python-key", "python-calls", "python-version"
@@ -33,6 +38,7 @@ SESSION_VARIABLES = re.compile(
 KEY_BYTES = 128
 # As long as machines keep results by default.
 LOOKS_BACK = timedelta(days=30)
+CANCELLATION_INTERVAL_S = 0.2
 LIVE = ("PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST")
 ENDED = ("SUCCEEDED", "FAILED", "CANCELLED", "TIMED_OUT", "SKIPPED")
 # Fields that tell when a job may run, for how long and how often, and what is told about it. All others may change a
@@ -62,10 +68,10 @@ def setting(fields: Mapping[str, object]) -> str:
     return json.dumps({name: it for name, it in fields.items() if it and name not in INCIDENTAL}, sort_keys=True)
 
 
-def version(calls: object, upload: str, exported: Mapping[str, str]) -> str:
+def version(code: str, upload: str, exported: Mapping[str, str]) -> str:
     """What decides the results of calls, and may change while they stay the same calls."""
     variables = sorted(it for it in exported.items() if not SESSION_VARIABLES.fullmatch(it[0]))
-    return ":".join([_code.digest(calls), upload[:32], _code.identity(variables)])
+    return ":".join([code, upload[:32], _code.identity(variables)])
 
 
 def check_unchanged(key: str, found: Sequence[Kept], version: str) -> None:
@@ -83,74 +89,174 @@ def check_unchanged(key: str, found: Sequence[Kept], version: str) -> None:
         )
 
 
-def gaps(count: int, taken: Container[int]) -> list[range]:
-    """The places below `count` that are not taken."""
-    found: list[range] = []
-    for place in range(count):
-        if place not in taken:
-            first = found.pop().start if found and found[-1].stop == place else place
-            found.append(range(first, place + 1))
-    return found
+def await_cancellation(whole: Job) -> None:
+    # Job.wait would also wait for the reruns that an array has got since.
+    while True:
+        time.sleep(CANCELLATION_INTERVAL_S)
+        if not _is_being_cancelled(whole.show()):
+            return
+
+
+def _is_being_cancelled(job: Mapping[str, Any]) -> bool:
+    return job["result"] is None and job["ending"] == "CANCELLED"
 
 
 @dataclass
 class Kept:
-    """What is of use in one job or array: the ids of tasks, by their places among all calls."""
+    """What is of use in one job or array: the IDs and indexes of tasks, by their places among all calls."""
 
     whole: int
     version: str
-    done: dict[int, int] = field(default_factory=dict)
-    open: dict[int, int] = field(default_factory=dict)
+    done: dict[int, tuple[int, int]] = field(default_factory=dict)
+    open: dict[int, tuple[int, int]] = field(default_factory=dict)
+
+
+@dataclass
+class Rerun:
+    """Unsuccessful tasks of a sweep, for which one job stands."""
+
+    sweep: int
+    # The command of that job, if it is one task that was resubmitted alone.
+    lone_command: list[str] | None
+    # By their indexes.
+    places: dict[int, int] = field(default_factory=dict)
+
+
+@dataclass
+class Found:
+    """Each place has at most one task in these."""
+
+    kept: list[Kept]
+    reruns: list[Rerun]
+    # Arrays whose cancelled tasks still run.
+    ending: set[int]
+
+
+@dataclass(frozen=True)
+class _Standing:
+    """The task that stands for a place in one sweep."""
+
+    sweep: int
+    task: Task
+    index: int
+    place: int
+    # "succeeded", "open" or "unsuccessful"
+    state: str
 
 
 class Earlier:
     """The user's own jobs with one key. Those of other users never count: reading a pickle can run code."""
 
     def __init__(self, cluster: Cluster, key: str) -> None:
-        self._cluster = cluster
+        self._transport = cluster._transport
         self._is_silent = False
-        self._jobs: dict[str, list[tuple[int, int, str]]] = collections.defaultdict(list)
+        # By the name of their calls: the IDs of jobs, with the places of their first tasks.
+        self._jobs: dict[str, list[tuple[int, int]]] = collections.defaultdict(list)
         since = datetime.now(timezone.utc) - LOOKS_BACK
         for job in cluster.jobs(mine=True, whole=True, labels={KEY: key}, state=LIVE + ENDED, since=since):
             calls, _, first = job["labels"].get(CALLS, "").partition(":")
-            # A resubmitted array has the labels of the old one, and only some of its tasks.
+            # Reruns are reached through their sweeps.
             if first.isdecimal() and job["again_of"] is None:
-                self._jobs[calls].append((job["id"], int(first), job["labels"].get(VERSION, "")))
+                self._jobs[calls].append((job["id"], int(first)))
 
-    def kept(self, calls: str) -> Iterator[Kept]:
-        """For each place at most one task, the newest that has a result or may still get one."""
-        taken: set[int] = set()
+    def find(self, calls: str) -> Found:
+        """A place takes the newest task that has a result or may still get one, or else reruns its oldest sweep."""
         self._is_silent = False
-        for whole, first, version in sorted(self._jobs.get(calls, ()), reverse=True):
-            kept = Kept(whole, version)
-            for place, (id, state) in enumerate(self._tasks(self._cluster.job(whole)), first):
-                if place in taken:
+        shown: dict[int, dict[str, Any]] = {}
+        kept: dict[int, Kept] = {}
+        taken: set[int] = set()
+        ending: set[int] = set()
+        unsuccessful: dict[int, _Standing] = {}
+        for sweep, first in sorted(self._jobs.get(calls, ()), reverse=True):
+            shown[sweep] = Job(self._transport, sweep).show()
+            for it in self._list_tasks(shown[sweep], first):
+                id, whole = it.task
+                if it.place in taken or (it.state == "succeeded" and not self._has_result(id)):
                     continue
-                if state == "open":
-                    kept.open[place] = id
-                elif state == "done" and self._has_result(id):
-                    kept.done[place] = id
-            taken.update(kept.open, kept.done)
-            if kept.open or kept.done:
-                yield kept
+                if whole not in shown:
+                    shown[whole] = Job(self._transport, whole).show()
+                if it.state == "unsuccessful":
+                    if _tasks.is_array(shown[sweep]):
+                        unsuccessful[it.place] = it
+                elif it.state == "open" and _is_being_cancelled(shown[whole]):
+                    ending.add(whole)
+                else:
+                    tasks = kept.setdefault(whole, Kept(whole, shown[whole]["labels"].get(VERSION, "")))
+                    (tasks.open if it.state == "open" else tasks.done)[it.place] = (id, it.index)
+                    taken.add(it.place)
+        reruns: dict[int, Rerun] = {}
+        for place in sorted(unsuccessful.keys() - taken):
+            it = unsuccessful[place]
+            member = shown[it.task.whole]
+            rerun = Rerun(it.sweep, None if _tasks.is_array(member) else member["command"])
+            reruns.setdefault(it.task.whole, rerun).places[it.index] = place
+        return Found(list(kept.values()), list(reruns.values()), ending)
 
-    def _tasks(self, whole: Job) -> Sequence[tuple[int, str]]:
-        """The id of each task, and whether it is done, open or lost."""
-        shown = whole.show()
-        rest = "open" if shown["result"] is None and shown["ending"] != "CANCELLED" else "lost"
-        if shown["array"] is None:
-            return [(whole.id, "done" if shown["state"] == "SUCCEEDED" else rest)]
+    def _list_tasks(self, shown: Mapping[str, Any], first: int) -> list[_Standing]:
+        id = shown["id"]
+        if not _tasks.is_array(shown):
+            ended = "succeeded" if shown["state"] == "SUCCEEDED" else "unsuccessful"
+            return [_Standing(id, Task(id, id), 0, first, ended if shown["result"] else "open")]
+        sweep = Job(self._transport, id)
         # In this order, so that a task that succeeds between the two is not lost.
-        states = dict.fromkeys(whole.ended_tasks(), "lost") | dict.fromkeys(whole.ended_tasks("SUCCEEDED"), "done")
-        return [(whole.id + 1 + index, states.get(index, rest)) for index in range(shown["array"]["tasks"])]
+        states = dict.fromkeys(sweep.ended_tasks(), "unsuccessful")
+        states |= dict.fromkeys(sweep.ended_tasks("SUCCEEDED"), "succeeded")
+        rest = "unsuccessful" if shown["result"] else "open"
+        # Stored arrays may number their tasks from 0, whatever their places.
+        offset = first - shown["array"]["indexes"][0][0]
+        tasks = _tasks.standing_tasks(self._transport, shown).items()
+        return [_Standing(id, task, index, offset + index, states.get(index, rest)) for index, task in tasks]
 
     def _has_result(self, id: int) -> bool:
         """False if its machine has removed it."""
         try:
-            return self._is_silent or any(file["path"] == RESULT for file in self._cluster.job(id).files(rank=0))
+            return self._is_silent or bool(Files(self._transport, id, rank=0).list_below(RESULT))
         except Refused as refusal:
             # Each such answer takes long, and the machine may come back: the futures wait for it.
             self._is_silent = refusal.reason == AGENT_SILENT
             if not self._is_silent and refusal.status not in (404, 410):
                 raise
             return self._is_silent
+
+
+@dataclass(frozen=True)
+class Key:
+    """A key, as one call of an executor uses it."""
+
+    name: str
+    earlier: Earlier
+    # Digests: of what tells these calls from others, and of their code.
+    calls: str
+    code: str
+    resume: bool
+
+
+class Keys:
+    """The keys of one executor."""
+
+    def __init__(self, cluster: Cluster, own: str | None, setting: str, resume: bool) -> None:
+        self._cluster = cluster
+        self._own = None if own is None else checked(own)
+        self._setting = setting
+        self._resume = resume
+        # Guards the jobs that had the executor's key before, and how often each call was made.
+        self._lock = threading.Lock()
+        self._earlier: Earlier | None = None
+        self._made: collections.Counter[str] = collections.Counter()
+
+    def name_of(self, given: str | None) -> str | None:
+        """The key of a call that is `given` this one."""
+        return self._own if given is None else checked(given)
+
+    def look_up(self, given: str | None, calls: object, code: Callable[[], str]) -> Key | None:
+        if (name := self.name_of(given)) is None:
+            return None
+        identity = _code.identity((name, self._setting, calls))
+        if given is not None:
+            return Key(name, Earlier(self._cluster, name), identity, code(), self._resume)
+        digest = code()
+        with self._lock:
+            self._earlier = self._earlier or Earlier(self._cluster, name)
+            # Ten equal calls of a function that draws lots are ten jobs.
+            self._made[identity] += 1
+            return Key(name, self._earlier, f"{identity}-{self._made[identity]}", digest, self._resume)

@@ -75,8 +75,12 @@ def select(read: Collection[str], submission: Mapping[str, Any]) -> dict[str, st
 
 def _needs_consent(name: str, submission: Mapping[str, Any]) -> bool:
     may_leave = any(map(submission.get, ("anywhere", "clusters", "region")))
-    has_login = "@" in os.environ.get(name, "").partition("://")[2]
-    return may_leave or has_login or bool(SECRET_NAME.fullmatch(name))
+    return may_leave or is_secret(name, os.environ.get(name, ""))
+
+
+def is_secret(name: str, value: str) -> bool:
+    has_login = "@" in value.partition("://")[2]
+    return has_login or bool(SECRET_NAME.fullmatch(name))
 
 
 def _of_single_rank(scripts: Scripts) -> dict[str, str]:

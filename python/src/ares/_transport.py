@@ -120,7 +120,7 @@ class Transport:
         array = self._settings.home_array
         # Looking up a task would return an ID that this check cannot recognize.
         suffix = "tasks/" if request.method == "GET" else ""
-        if array and request.path.startswith(f"/v1/jobs/{array}/{suffix}"):
+        if array and request.path.startswith((f"/v1/jobs/{array}/{suffix}", f"/v1/job-names/{array}_")):
             raise AresError(
                 f"array {array} is in this task's home cluster, not in this one: "
                 "change it from there, or use ARES_JOB_ID for this task"

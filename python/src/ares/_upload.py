@@ -10,16 +10,17 @@ import gzip
 import hashlib
 import inspect
 import io
+import itertools
 import os
 import sys
 import tarfile
 import tempfile
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from . import _code, _differences, _git, _named_files
 from ._errors import TooLarge
@@ -126,36 +127,57 @@ class Upload:
             largest = ", ".join(f"{name!r} ({show(total)})" for name, total in totals.most_common(4))
             raise TooLarge(f"the upload exceeds {show(limit)}; exclude some of {largest} in .aresignore")
 
-    def send(self, submission: Mapping[str, Any], extra: Mapping[str, bytes] | None = None) -> dict[str, Any]:
-        """Makes it durable together with the extra files, and returns the submission that names it."""
-        # Both tar and gzip allow concatenation.
-        prefix = b"".join(_member(name, data) for name, data in (extra or {}).items())
-        size, offset, data = len(prefix) + self._size, 0, b""
-        digest = self._hash(prefix) if prefix else self._digest
+    def send(
+        self, submission: Mapping[str, Any], extra: tuple[str, int, Iterable[bytes]] | None = None
+    ) -> dict[str, Any]:
+        """Makes it durable, and returns the submission that names it. `extra` is a file's name, size and content."""
+        if extra is None:
+            digest = self._digest
+            self._transfer(digest, self._size, self._read)
+        else:
+            with tempfile.TemporaryFile() as file:
+                # Both tar and gzip allow concatenation.
+                _write_member(file, *extra)
+                for offset in range(0, self._size, CHUNK_BYTES):
+                    file.write(self._read(offset))
+                size = file.tell()
+                read = functools.partial(_read_chunk, file)
+                digest = _hash(size, read)
+                self._transfer(digest, size, read)
+        return {**self._fields, **without_upload(self._with_search_paths(submission)), "upload": digest}
+
+    def _transfer(self, digest: str, size: int, read: Callable[[int], bytes]) -> None:
+        offset = 0
+        data = b""
         while True:
             query = {"size": size, "offset": offset}
             reply = self._transport.json(
                 Request("PUT", f"/v1/uploads/{digest}", query, data, answers_s=CHUNK_TIMEOUT_S)
             )
             if reply["durable"]:
-                return {**self._fields, **without_upload(self._with_search_paths(submission)), "upload": digest}
+                return
             offset = reply["received"]
-            data = prefix[offset : offset + CHUNK_BYTES] or self._read(offset - len(prefix))
+            data = read(offset)
 
     @functools.cached_property
     def _digest(self) -> str:
-        return self._hash(b"")
-
-    def _hash(self, prefix: bytes) -> str:
-        digest = hashlib.sha256(prefix)
-        for offset in range(0, self._size, CHUNK_BYTES):
-            digest.update(self._read(offset))
-        return digest.hexdigest()
+        return _hash(self._size, self._read)
 
     def _read(self, offset: int) -> bytes:
         with self._lock:
-            self._archive.seek(offset)
-            return self._archive.read(CHUNK_BYTES)
+            return _read_chunk(self._archive, offset)
+
+
+def _read_chunk(file: IO[bytes], offset: int) -> bytes:
+    file.seek(offset)
+    return file.read(CHUNK_BYTES)
+
+
+def _hash(size: int, read: Callable[[int], bytes]) -> str:
+    digest = hashlib.sha256()
+    for offset in range(0, size, CHUNK_BYTES):
+        digest.update(read(offset))
+    return digest.hexdigest()
 
 
 def without_upload(submission: Mapping[str, Any]) -> dict[str, Any]:
@@ -224,7 +246,8 @@ def _pack(tar: tarfile.TarFile, listing: Listing) -> None:
                 tar.addfile(info, file)
 
 
-def _member(name: str, data: bytes) -> bytes:
+def _write_member(file: IO[bytes], name: str, size: int, pieces: Iterable[bytes]) -> None:
     info = tarfile.TarInfo(name)
-    info.size = len(data)
-    return gzip.compress(b"".join([info.tobuf(), data, bytes(-len(data) % tarfile.BLOCKSIZE)]), 1, mtime=0)
+    info.size = size
+    with gzip.GzipFile("", "wb", 1, file, mtime=0) as packed, io.BufferedWriter(packed) as buffered:
+        buffered.writelines(itertools.chain([info.tobuf()], pieces, [bytes(-size % tarfile.BLOCKSIZE)]))
