@@ -74,7 +74,7 @@ def facts_of_page(page: str) -> Facts:
         {name: int(found[1]) for name, word in COUNTS.items() if (found := re.search(rf"(\d+) {word}", progress))},
         tuple(badges(part(r'aria-label="Tasks"(.*?)</table>'))),
         len(badges(part(r">Reruns</(?:dt|th)>(.*?)</(?:dd|td)>"))),
-        '/release"' in page,
+        "held" in part(r'id="verdict"(.*?)</p>'),
         tuple((node, efficiency.count("GPU #")) for node in re.findall(r"<bdi>(.*?)</bdi>", efficiency)),
     )
 
@@ -140,8 +140,8 @@ def test_a_sweep_has_one_answer_on_its_way_to_success(site: Site, cluster: Clust
         return Facts(state, {"succeeded": 2, count: 1}, ("SUCCEEDED", "SUCCEEDED", state), reruns)
 
     for reach, expected, exit_code in [
-        (fail, Facts("FAILED", {"succeeded": 1, "failed": 2}, ("SUCCEEDED", "FAILED", "FAILED")), 3),
-        (mend_one_alone, two_succeeded("FAILED", "failed", 1), 3),
+        (fail, Facts("FAILED", {"succeeded": 1, "failed": 2}, ("SUCCEEDED", "FAILED", "FAILED")), 1),
+        (mend_one_alone, two_succeeded("FAILED", "failed", 1), 1),
         (hold_a_rerun, replace(two_succeeded("PENDING", "not_started", 2), is_held=True), UNFINISHED),
         (release_the_rerun, two_succeeded("RUNNING", "under_way", 2), UNFINISHED),
         (cancel_the_rerun, two_succeeded("CANCELLED", "cancelled", 2), 130),
