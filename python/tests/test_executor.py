@@ -220,16 +220,6 @@ def test_ctrl_c_within_a_submission_leaves_no_job(
     until("no job is left", lambda: not list(cluster.jobs()))
 
 
-def test_a_number_of_workers_is_refused_with_what_there_is() -> None:
-    like_a_pool: Any = Executor
-    with pytest.raises(TypeError, match="array_limit="):
-        like_a_pool(4)
-    with pytest.raises(TypeError, match="array_limit="):
-        like_a_pool(max_workers=4)
-    with pytest.raises(TypeError, match="expected a Cluster"):
-        like_a_pool("a:7401")
-
-
 def test_a_job_that_no_node_can_run_is_refused(cluster: Cluster) -> None:
     with Executor(cluster, gpus=1, gpu_types=["h1000"]) as pool, pytest.raises(AresError, match="h1000"):
         pool.submit(int)

@@ -20,6 +20,7 @@ import cloudpickle
 from . import _script
 from ._runner import LENGTH_BYTES, Task, frame
 from ._spool import Spool
+from ._worker import run_worker
 
 Call = tuple[Sequence[object], Mapping[str, object]]
 
@@ -85,15 +86,20 @@ class Packer:
         self._calls = calls
         self._python = python
         self._shared = (*_script.pickler_sources(), _paths(fields.get("upload")), calls.function)
-        # A job with an upload starts in it, so the runner changes to the directory itself.
-        self._directory: str = "." if "upload" in fields else fields.get("directory", ".")
+        self._fields = fields
         # Three bytes become four characters.
         self._most_packed = (room - len(self._make_script(None).encode())) * 3 // 4
 
+    def changes_directory(self, is_uploaded: bool) -> bool:
+        """Whether the runner goes to `directory` itself: a job with an upload or persistent files starts in its own."""
+        if "upload" in self._fields or "directory" not in self._fields:
+            return False
+        return is_uploaded or self._calls.run is run_worker
+
     def _make_script(self, packed: bytes | None) -> str:
-        if packed is None:
-            return _script.make_script(self._python, self._calls.run, None, self._directory)
-        return _script.make_script(self._python, self._calls.run, binascii.b2a_base64(packed, newline=False).decode())
+        directory = self._fields["directory"] if self.changes_directory(is_uploaded=packed is None) else "."
+        text = None if packed is None else binascii.b2a_base64(packed, newline=False).decode()
+        return _script.make_script(self._python, self._calls.run, text, directory)
 
     def pack_scripts(self, places: Mapping[int, int]) -> list[Batch] | None:
         """As few jobs as hold the tasks in their scripts. None if one task is too large for that."""

@@ -17,7 +17,7 @@ import site
 import sys
 import sysconfig
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
@@ -43,17 +43,30 @@ class _Hasher:
     def write(self, data: bytes) -> None:
         self.hash.update(data)
 
+    def hexdigest(self) -> str:
+        return self.hash.hexdigest()[:32]
 
-def _pickled_digest(value: object, stand_in: Any) -> str:
+
+def _make_pickler(stand_in: Any) -> tuple[Any, _Hasher]:
     """`stand_in` gives what to pickle in place of an object, or None."""
     file = _Hasher()
     methods = {"persistent_id": staticmethod(stand_in)}
-    type("Steady", (cloudpickle.Pickler,), methods)(file, pickle.DEFAULT_PROTOCOL).dump(value)
-    return file.hash.hexdigest()[:32]
+    return type("Steady", (cloudpickle.Pickler,), methods)(file, pickle.DEFAULT_PROTOCOL), file
+
+
+def _pickled_digest(value: object, stand_in: Any) -> str:
+    pickler, file = _make_pickler(stand_in)
+    pickler.dump(value)
+    return file.hexdigest()
 
 
 def identity(value: object) -> str:
     """Tells calls apart. A function counts by its name and the values that it encloses, so a bug fix keeps it."""
+    return _pickled_digest(value, _make_namer())
+
+
+def _make_namer() -> Callable[[Any], object]:
+    """The `stand_in` for an identity."""
     functions: dict[FunctionType, int] = {}
 
     def stand_in(it: Any) -> object:
@@ -77,14 +90,33 @@ def identity(value: object) -> str:
         values = () if _is_imported(it) else (it.__defaults__, it.__kwdefaults__, _enclosed(it))
         return (it.__module__, it.__qualname__, code, values)
 
-    return _pickled_digest(value, stand_in)
+    return stand_in
 
 
 def digest(value: object) -> str:
     """Covers the functions and classes in the value, the globals that they use and the modules that they import."""
     walk = _Walk()
-    sent = _pickled_digest(value, walk.stand_in)
-    return identity((sys.version_info[:2], sent, _module_digests(walk.modules)))
+    return walk.complete_digest(_pickled_digest(value, walk.stand_in))
+
+
+class Digests:
+    """The `identity` and the `digest` of a series of values, which it does not keep."""
+
+    def __init__(self) -> None:
+        self._walk = _Walk()
+        self._namer, self._names = _make_pickler(_make_namer())
+        self._walker, self._sent = _make_pickler(self._walk.stand_in)
+
+    def add(self, value: object) -> None:
+        for pickler in (self._namer, self._walker):
+            pickler.dump(value)
+            pickler.clear_memo()
+
+    def identity(self) -> str:
+        return self._names.hexdigest()
+
+    def digest(self) -> str:
+        return self._walk.complete_digest(self._sent.hexdigest())
 
 
 def variables_read(function: object) -> set[str]:
@@ -117,6 +149,10 @@ class _Walk:
         # By the ids of the definitions that were visited, which are kept alive: their numbers.
         self._visited: dict[int, tuple[int, object]] = {}
         self._sent_packages: set[str] = cloudpickle.list_registry_pickle_by_value()
+
+    def complete_digest(self, sent: str) -> str:
+        """Adds what a task imports to the digest of what is sent."""
+        return identity((sys.version_info[:2], sent, _module_digests(self.modules)))
 
     def stand_in(self, it: Any) -> object:
         if type(it) is str:

@@ -60,12 +60,14 @@ class JobFailed(AresError):
         super().__init__(job, output)
         self.job = job
         self.output = output
+        self.advice = ""
 
     def __repr__(self) -> str:
         return f"JobFailed({self._summary()!r})"
 
     def __str__(self) -> str:
-        return self._summary() + (f". Its output ends with:\n{self.output.rstrip()}" if self.output else "")
+        output = self.output and f"Its output ends with:\n{self.output.rstrip()}"
+        return ". ".join(filter(None, (self._summary(), self.advice, output)))
 
     def _summary(self) -> str:
         result = self.job["result"]
@@ -94,7 +96,10 @@ class NoResult(AresError):
 
 
 class TaskError(AresError):
-    """Stands for an exception of a task that can't be raised here: one that pickle can't carry, or `SystemExit`."""
+    """Stands for an exception of a task that can't be raised here: one that pickle can't carry, or `SystemExit`.
+
+    Also for a call that has crashed its worker twice.
+    """
 
 
 class RemoteTraceback(AresError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
@@ -18,7 +19,9 @@ from urllib.parse import quote
 from . import _options, _results, _tasks
 from ._errors import Refused, TooLarge, pass_on_warning
 from ._files import Files
+from ._journal import Journal, journal_path
 from ._options import Changes
+from ._spool import Spool
 from ._transport import AGENT_ANSWERS_S, ANSWERS_S, Messages, Request, Transport
 
 if TYPE_CHECKING:
@@ -92,7 +95,14 @@ class Job:
         job = self.wait(timeout)
         if _tasks.is_array(job):
             tasks = _tasks.standing_tasks(self._transport, job).values()
-            return [value for task in tasks for value in Job(self._transport, task.id).results()]
+            shares = [Job(self._transport, task.id).results() for task in tasks]
+            if not journal_path(job):
+                return [value for share in shares for value in share]
+            # Workers got their calls in turn.
+            absent = object()
+            return [it for turn in itertools.zip_longest(*shares, fillvalue=absent) for it in turn if it is not absent]
+        if journal_path(job):
+            return list(Journal(self, job["result"]["outcome"], None, Spool()).results())
         values = _results.read_values(self, job["result"]["outcome"], None)
         if isinstance(values, Exception):
             raise values

@@ -11,8 +11,7 @@ import collections
 import json
 import re
 import threading
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import Any
@@ -22,7 +21,9 @@ from ._cluster import Cluster
 from ._errors import Refused, WorkChanged
 from ._files import Files
 from ._job import Job
+from ._journal import Journal, journal_path
 from ._runner import RESULT
+from ._spool import Spool
 from ._tasks import Task
 from ._transport import AGENT_SILENT
 
@@ -38,7 +39,6 @@ SESSION_VARIABLES = re.compile(
 KEY_BYTES = 128
 # As long as machines keep results by default.
 LOOKS_BACK = timedelta(days=30)
-CANCELLATION_INTERVAL_S = 0.2
 LIVE = ("PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST")
 ENDED = ("SUCCEEDED", "FAILED", "CANCELLED", "TIMED_OUT", "SKIPPED")
 # Fields that tell when a job may run, for how long and how often, and what is told about it. All others may change a
@@ -74,9 +74,10 @@ def version(code: str, upload: str, exported: Mapping[str, str]) -> str:
     return ":".join([code, upload[:32], _code.identity(variables)])
 
 
-def check_unchanged(key: str, found: Sequence[Kept], version: str) -> None:
-    for kept in found:
-        if kept.version == version:
+def check_unchanged(key: str, found: Found, version: str) -> None:
+    members: list[Kept | Rerun] = [*found.kept, *found.reruns]
+    for kept in members:
+        if kept.version == version or (isinstance(kept, Rerun) and not any(map(_has_values, kept.workers))):
             continue
         # Stored jobs may have no version.
         cause = "it does not record its code"
@@ -89,16 +90,9 @@ def check_unchanged(key: str, found: Sequence[Kept], version: str) -> None:
         )
 
 
-def await_cancellation(whole: Job) -> None:
-    # Job.wait would also wait for the reruns that an array has got since.
-    while True:
-        time.sleep(CANCELLATION_INTERVAL_S)
-        if not _is_being_cancelled(whole.show()):
-            return
-
-
-def _is_being_cancelled(job: Mapping[str, Any]) -> bool:
-    return job["result"] is None and job["ending"] == "CANCELLED"
+def _has_values(worker: Job) -> bool:
+    """A worker that has not succeeded may still have hours of results."""
+    return Journal(worker, "FAILED", None, Spool()).has_values()
 
 
 @dataclass
@@ -116,10 +110,14 @@ class Rerun:
     """Unsuccessful tasks of a sweep, for which one job stands."""
 
     sweep: int
+    whole: int
+    version: str
     # The command of that job, if it is one task that was resubmitted alone.
     lone_command: list[str] | None
     # By their indexes.
     places: dict[int, int] = field(default_factory=dict)
+    # Those that are warm workers.
+    workers: list[Job] = field(default_factory=list)
 
 
 @dataclass
@@ -128,7 +126,7 @@ class Found:
 
     kept: list[Kept]
     reruns: list[Rerun]
-    # Arrays whose cancelled tasks still run.
+    # Cancelled tasks that still run.
     ending: set[int]
 
 
@@ -148,6 +146,7 @@ class Earlier:
     """The user's own jobs with one key. Those of other users never count: reading a pickle can run code."""
 
     def __init__(self, cluster: Cluster, key: str) -> None:
+        self._cluster = cluster
         self._transport = cluster._transport
         self._is_silent = False
         # By the name of their calls: the IDs of jobs, with the places of their first tasks.
@@ -161,25 +160,31 @@ class Earlier:
 
     def find(self, calls: str) -> Found:
         """A place takes the newest task that has a result or may still get one, or else reruns its oldest sweep."""
+        if calls not in self._jobs:
+            return Found([], [], set())
         self._is_silent = False
+        # First, so that a task which ends meanwhile is not taken for open.
+        live = self._cluster.jobs(mine=True, labels={CALLS: f"{calls}:*"}, state=LIVE)
+        cancelled = {job["id"] for job in live if job["ending"] == "CANCELLED"}
         shown: dict[int, dict[str, Any]] = {}
         kept: dict[int, Kept] = {}
         taken: set[int] = set()
         ending: set[int] = set()
         unsuccessful: dict[int, _Standing] = {}
-        for sweep, first in sorted(self._jobs.get(calls, ()), reverse=True):
+        for sweep, first in sorted(self._jobs[calls], reverse=True):
             shown[sweep] = Job(self._transport, sweep).show()
             for it in self._list_tasks(shown[sweep], first):
                 id, whole = it.task
-                if it.place in taken or (it.state == "succeeded" and not self._has_result(id)):
-                    continue
                 if whole not in shown:
                     shown[whole] = Job(self._transport, whole).show()
+                path = journal_path(shown[whole]) or RESULT
+                if it.place in taken or (it.state == "succeeded" and not self._has_file(id, path)):
+                    continue
                 if it.state == "unsuccessful":
                     if _tasks.is_array(shown[sweep]):
                         unsuccessful[it.place] = it
-                elif it.state == "open" and _is_being_cancelled(shown[whole]):
-                    ending.add(whole)
+                elif it.state == "open" and id in cancelled:
+                    ending.add(id)
                 else:
                     tasks = kept.setdefault(whole, Kept(whole, shown[whole]["labels"].get(VERSION, "")))
                     (tasks.open if it.state == "open" else tasks.done)[it.place] = (id, it.index)
@@ -188,8 +193,12 @@ class Earlier:
         for place in sorted(unsuccessful.keys() - taken):
             it = unsuccessful[place]
             member = shown[it.task.whole]
-            rerun = Rerun(it.sweep, None if _tasks.is_array(member) else member["command"])
-            reruns.setdefault(it.task.whole, rerun).places[it.index] = place
+            lone_command = None if _tasks.is_array(member) else member["command"]
+            new = Rerun(it.sweep, member["id"], member["labels"].get(VERSION, ""), lone_command)
+            rerun = reruns.setdefault(new.whole, new)
+            rerun.places[it.index] = place
+            if journal_path(member):
+                rerun.workers.append(Job(self._transport, it.task.id))
         return Found(list(kept.values()), list(reruns.values()), ending)
 
     def _list_tasks(self, shown: Mapping[str, Any], first: int) -> list[_Standing]:
@@ -207,10 +216,10 @@ class Earlier:
         tasks = _tasks.standing_tasks(self._transport, shown).items()
         return [_Standing(id, task, index, offset + index, states.get(index, rest)) for index, task in tasks]
 
-    def _has_result(self, id: int) -> bool:
+    def _has_file(self, id: int, path: str) -> bool:
         """False if its machine has removed it."""
         try:
-            return self._is_silent or bool(Files(self._transport, id, rank=0).list_below(RESULT))
+            return self._is_silent or bool(Files(self._transport, id, rank=0).list_below(path))
         except Refused as refusal:
             # Each such answer takes long, and the machine may come back: the futures wait for it.
             self._is_silent = refusal.reason == AGENT_SILENT

@@ -9,13 +9,13 @@ import os
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from . import _calls, _code, _environment, _items, _keys, _needed_variables, _options, _script, _tasks, _umask
 from ._calls import Batch, Calls
 from ._cluster import Cluster
-from ._errors import AresError, TooLarge, pass_on_warning
+from ._errors import AresError, Refused, TooLarge, pass_on_warning
 from ._futures import Futures, JobFuture, Reader
 from ._job import Job
 from ._runner import CALLS
@@ -44,6 +44,8 @@ class Work:
     key: _keys.Key | None
     # For each place, or empty.
     items: Sequence[_items.Item] = ()
+    # What the jobs of warm workers have in addition. Empty for other tasks.
+    worker_fields: Mapping[str, Any] = field(default_factory=dict)
 
 
 class Launcher:
@@ -72,7 +74,9 @@ class Launcher:
 
     def prepare(self, work: Work) -> tuple[dict[str, Any], dict[str, str]]:
         """The fields of its jobs, and those of this program's variables that they get."""
-        fields = _umask.added({"name": _name_of(work.function), "command": ["call.py"], **self.fields})
+        fields = _umask.added(
+            {"name": _name_of(work.function), "command": ["call.py"], **self.fields, **work.worker_fields}
+        )
         needed = {} if self._exports_none else _needed_variables.select(_code.variables_read(work.function), fields)
         fields = _environment.with_exported(fields, needed)
         if not work.is_array:
@@ -148,7 +152,7 @@ class Launch:
             with self._futures.ends.submitting() as expect:
                 found = key.earlier.find(key.calls)
                 if not key.resume:
-                    _keys.check_unchanged(key.name, found.kept, self._version)
+                    _keys.check_unchanged(key.name, found, self._version)
                 outdated = [it.whole for it in found.kept if it.open and it.version != self._version]
                 if not outdated and not found.ending:
                     for kept in found.kept:
@@ -159,8 +163,8 @@ class Launch:
             for whole in outdated:
                 Job(self._transport, whole).cancel()
             # Only a task that has ended can have a rerun.
-            for whole in (*outdated, *found.ending):
-                _keys.await_cancellation(Job(self._transport, whole))
+            for id in (*outdated, *found.ending):
+                Job(self._transport, id).wait()
 
     def _check_successors(self) -> None:
         """Tasks with old code go on if those with the new code would be refused."""
@@ -184,7 +188,13 @@ class Launch:
     def _pack(self, places: Mapping[int, int]) -> list[Batch]:
         batches = []
         for part in _split_by_ranges(places):
-            batches += self._packer.pack_scripts(part) or self._pack_uploads(part, BATCH_BYTES)
+            if not self._work.worker_fields:
+                batches += self._packer.pack_scripts(part) or self._pack_uploads(part, BATCH_BYTES)
+            elif batch := self._packer.pack_script(part):
+                batches.append(batch)
+            else:
+                # Few tasks unpack it, and `array_limit` holds only within one array.
+                batches += self._pack_uploads(part, sys.maxsize)
         return batches
 
     def _pack_uploads(self, places: Mapping[int, int], most_bytes: int) -> list[Batch]:
@@ -228,15 +238,27 @@ class Launch:
         if key := self._work.key:
             first = min(batch.places.values())
             job["labels"] = {**job.get("labels", {}), **_keys.labels(key.name, key.calls, first, self._version)}
-        if not batch.upload_bytes:
-            return self._upload.send(job) if "upload" in job else job
-        if "image" in job and "directory" in job and "upload" not in job:
-            job["mounts"] = [*job.get("mounts", []), {"source": job["directory"], "target": job["directory"]}]
-        return self._upload.send(job, (CALLS, batch.upload_bytes, batch.upload))
+        if self._packer.changes_directory(is_uploaded=bool(batch.upload_bytes)):
+            directory = job.pop("directory")
+            if "image" in job:
+                job["mounts"] = [*job.get("mounts", []), {"source": directory, "target": directory}]
+        if batch.upload_bytes:
+            return self._upload.send(job, (CALLS, batch.upload_bytes, batch.upload))
+        return self._upload.send(job) if "upload" in job else job
 
     def _resubmit(self, rerun: _keys.Rerun, job: dict[str, Any], batch: Batch) -> int:
         body = {"failed": True, "cancelled": True, "indexes": _tasks.ranges_of(batch.places), "job": job}
-        submitted: list[int] = self._send(f"/v1/jobs/{rerun.sweep}/resubmit", {**body, "afresh": True})["submitted"]
+        path = f"/v1/jobs/{rerun.sweep}/resubmit"
+        may_mix_versions = self._work.key and self._work.key.resume
+        keeps_journals = rerun.workers and (rerun.version == self._version or may_mix_versions)
+        try:
+            answer = self._send(path, {**body, "resume" if keeps_journals else "afresh": True})
+        except Refused as refusal:
+            if not keeps_journals or refusal.reason != "CONFLICT":
+                raise
+            # Perhaps none of them has started. Unlike `afresh`, this is refused if it would lose a journal.
+            answer = self._send(path, body)
+        submitted: list[int] = answer["submitted"]
         # The IDs of its tasks follow from their order, so another choice of tasks would mix up their results.
         if len(submitted) != 1 or _count_tasks(Job(self._transport, submitted[0])) != len(batch.places):
             for id in submitted:

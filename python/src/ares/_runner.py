@@ -115,25 +115,30 @@ class Pickles:
 
 
 class Task:
-    """What the job has brought for this task. Its `count` calls are frames in `file`, from `offset` on."""
+    """What the job has brought for this task. Its calls are `count` frames."""
 
     def __init__(self, packed: str | None, directory: str) -> None:
         work = os.path.join(os.environ["ARES_ATTEMPT_DIR"], "work")
         self.start = os.getcwd()
         # A container shows that directory only as the one in which it starts.
         self.work = work if os.path.isdir(work) else self.start
-        self.file: IO[bytes] = (
-            io.BytesIO(zlib.decompress(binascii.a2b_base64(packed))) if packed else open(f"{self.work}/{CALLS}", "rb")  # noqa: SIM115
-        )
-        source, builders, paths, self.function, extents = _pickle.loads(read_frame(self.file))
-        offset, self.count = extents[int(os.environ["ARES_TASK_INDEX"])]
-        self.offset = self.file.seek(offset, os.SEEK_CUR)
+        self._inline = packed and zlib.decompress(binascii.a2b_base64(packed))
+        self._offset = 0
+        with self.open_calls() as file:
+            source, builders, paths, self.function, extents = _pickle.loads(read_frame(file))
+            offset, self.count = extents[int(os.environ["ARES_TASK_INDEX"])]
+            self._offset = file.tell() + offset
         self.pickles = Pickles(source, builders)
         if directory != ".":
             os.chdir(directory)
         # The upload goes before an editable installation of the same project.
         sys.path[:0] = [os.path.normpath(os.path.join(self.work, path)) for path in paths if not os.path.isabs(path)]
         sys.path.extend(path for path in paths if os.path.isabs(path) and path not in sys.path)
+
+    def open_calls(self) -> IO[bytes]:
+        file: IO[bytes] = io.BytesIO(self._inline) if self._inline else open(f"{self.work}/{CALLS}", "rb")  # noqa: SIM115
+        file.seek(self._offset)
+        return file
 
 
 def main(run: Callable[[Task], object], version: str, prefix: str, packed: str | None, directory: str = ".") -> None:
@@ -156,8 +161,8 @@ def run_job(task: Task) -> list[object]:
         os.remove(path)
     try:
         function = task.pickles.loads(task.function)
-        with task.file:
-            calls = task.pickles.loads(read_frame(task.file))
+        with task.open_calls() as file:
+            calls = task.pickles.loads(read_frame(file))
         values = [function(*args, **kwargs) for args, kwargs in calls]
         if not is_first:
             return []
