@@ -148,6 +148,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
             continue;
         }
         let news_of: Vec<u64> = events.iter().filter_map(Event::rank_event_token).collect();
+        news_of.iter().for_each(|token| agent.server.rank_changes.announce(*token));
         let probed_token = |event: &Event| if let Event::Probed { token, .. } = event { Some(*token) } else { None };
         let probed: Vec<u64> = events.iter().filter_map(probed_token).collect();
         if !news_of.is_empty() || !probed.is_empty() {

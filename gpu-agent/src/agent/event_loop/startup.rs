@@ -74,6 +74,7 @@ use crate::agent::server::authorization::{Authorizer, ClusterTime};
 use crate::agent::server::drain::Drain;
 use crate::agent::server::live_usage::UsageMeter;
 use crate::agent::server::logs::{self, NodeServer, NodeService};
+use crate::agent::server::rank_changes::RankChanges;
 use crate::agent::stalls::ActivityMonitor;
 use crate::agent::workers::Workers;
 use crate::agent::{Error, Options, settings};
@@ -772,7 +773,20 @@ async fn serve_logs(
     let readers = Authorizer { tls, time: time.clone() };
     let pollers = Quota::new(logs::MAX_POLLERS);
     let (cluster, drain) = (Box::new(cluster), Drain::default());
-    let logs = NodeService { attempts, cluster, identity, readers, needs, meter, pollers, activity, port_guard, drain };
+    let rank_changes = RankChanges::default();
+    let logs = NodeService {
+        attempts,
+        cluster,
+        identity,
+        readers,
+        needs,
+        meter,
+        pollers,
+        activity,
+        port_guard,
+        drain,
+        rank_changes,
+    };
     let server = logs::serve(logs, listener, accounts).map_err(Error::io("threads"))?;
     Ok((address, time, server))
 }

@@ -1,6 +1,6 @@
 //! The agent's own port. It serves the output of ranks, read from their files and followed while they run, and takes
-//! the input of rank 0. No output goes through the Raft group. A followed log is polled by its length; without a reader
-//! there is no cost.
+//! the input of rank 0. No output goes through the Raft group. A followed log is polled by its length, and read at once
+//! when its rank starts or ends. Without a reader there is no cost.
 
 use std::fs::File;
 use std::io;
@@ -35,6 +35,7 @@ use super::admission::Admission;
 use super::authorization::Authorizer;
 use super::drain::Drain;
 use super::live_usage::UsageMeter;
+use super::rank_changes::{RankChanges, Subscription};
 use super::rank_report::ClockSkew;
 use super::revocations::Revocations;
 use super::stdin;
@@ -77,12 +78,14 @@ pub struct NodeService {
     pub activity: ActivityMonitor,
     pub port_guard: PortGuard,
     pub drain: Drain,
+    pub rank_changes: RankChanges,
 }
 
 /// The agent's running server, which stops on drop.
 pub struct NodeServer {
     pub revocations: Arc<Revocations>,
     pub drain: Drain,
+    pub rank_changes: RankChanges,
     /// Users' requests share no thread with leases, launches, exits or checkpoints.
     _runtime: IoRuntime,
 }
@@ -91,6 +94,7 @@ pub struct NodeServer {
 pub fn serve(service: NodeService, listener: TcpListener, allowed: AllowedAccounts) -> io::Result<NodeServer> {
     let (runtime, service, revocations) = (IoRuntime::open()?, Arc::new(service), Arc::<Revocations>::default());
     let (tls, drain) = (service.readers.tls.clone(), service.drain.clone());
+    let rank_changes = service.rank_changes.clone();
     let admission = Admission::new(tls.clone(), service.readers.time.clone(), revocations.clone());
     runtime.handle.spawn(admission.clone().abort_revoked_calls());
     let routes = Routes::new(AgentLogsServer::from_arc(service.clone()))
@@ -103,7 +107,7 @@ pub fn serve(service: NodeService, listener: TcpListener, allowed: AllowedAccoun
         server::incoming(listener, Port::Agent, tls, allowed),
     );
     runtime.handle.spawn(serving.inspect_err(|error| tracing::error!(%error, "the job output server stopped")));
-    Ok(NodeServer { revocations, drain, _runtime: runtime })
+    Ok(NodeServer { revocations, drain, rank_changes, _runtime: runtime })
 }
 
 type Chunks = Pin<Box<dyn Stream<Item = Result<LogChunk, Status>> + Send>>;
@@ -123,6 +127,7 @@ impl AgentLogs for NodeService {
         let first = pieces.message().await?.unwrap_or_default();
         super::authorization::check_input(first.permit.as_ref())?;
         let began = Instant::now();
+        let mut changes = self.rank_changes.subscribe(first.token);
         let input = loop {
             let taken = match self.check_reader(first.token, first.permit.as_ref(), caller.as_ref()) {
                 Ok(_) => block_in_place(|| stdin::connect(&self.attempts, first.token)),
@@ -136,7 +141,7 @@ impl AgentLogs for NodeService {
                     let text = format!("attempt {} has not started on this machine", first.token);
                     return Err(error::refusal(reason::NOT_FOUND, text));
                 }
-                None => tokio::time::sleep(POLL_INTERVAL).await,
+                None => changes.next_within(POLL_INTERVAL).await,
             }
         };
         let (wanted, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
@@ -190,8 +195,9 @@ impl AgentLogs for NodeService {
         {
             return Err(error::refusal(reason::NOT_FOUND, removed(at, why)));
         }
+        let mut changes = self.rank_changes.subscribe(request.token);
         if !block_in_place(|| self.attempts.is_packed(request.token)) {
-            appear(&dir, &request).await?;
+            appear(&dir, &request, &mut changes).await?;
         }
         let left = self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
         if let Some(id) = request.task.filter(|id| block_in_place(|| !task_dir(&dir, id.step, id.task).exists())) {
@@ -208,7 +214,8 @@ impl AgentLogs for NodeService {
         let left = if request.follow { left } else { Duration::MAX };
         let (chunks, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         tokio::spawn(async move {
-            if let Ok(Err(error)) = tokio::time::timeout(left, send(&dir, &request, skew, &pollers, &chunks)).await {
+            let sending = send(&dir, &request, skew, &pollers, changes, &chunks);
+            if let Ok(Err(error)) = tokio::time::timeout(left, sending).await {
                 let status = Status::internal(format!("{}: {error}", dir.display()));
                 let _ = chunks.send(Err(status)).await;
             }
@@ -267,7 +274,7 @@ fn format_minute(at_ms: u64) -> String {
 }
 
 /// Waits for the rank's directory if the reader follows the log.
-async fn appear(dir: &Path, request: &ReadLogRequest) -> Result<(), Status> {
+async fn appear(dir: &Path, request: &ReadLogRequest, changes: &mut Subscription) -> Result<(), Status> {
     let began = Instant::now();
     while !block_in_place(|| dir.exists()) {
         if !request.follow || began.elapsed() > RANK_DIR_TIMEOUT {
@@ -277,7 +284,7 @@ async fn appear(dir: &Path, request: &ReadLogRequest) -> Result<(), Status> {
             );
             return Err(error::refusal(reason::NOT_FOUND, text));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        changes.next_within(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -292,6 +299,7 @@ async fn send(
     request: &ReadLogRequest,
     skew: ClockSkew,
     pollers: &Semaphore,
+    mut changes: Subscription,
     chunks: &mpsc::Sender<Result<LogChunk, Status>>,
 ) -> io::Result<()> {
     let task = request.task.map(|id| task_dir(dir, id.step, id.task));
@@ -336,6 +344,7 @@ async fn send(
             };
             tokio::select! {
                 () = next_poll => {}
+                () = changes.next() => {}
                 () = chunks.closed() => return Ok(()),
             }
             continue;

@@ -8,6 +8,7 @@ mod job_ports;
 pub mod live_usage;
 pub mod logs;
 pub mod port_cache;
+pub mod rank_changes;
 mod rank_report;
 pub mod readiness_probe;
 pub mod revocations;

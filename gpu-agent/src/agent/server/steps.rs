@@ -2,6 +2,8 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -26,6 +28,8 @@ use crate::shim::steps::socket::{self, socket_name};
 
 /// Messages buffered for a slow caller.
 const MAX_BUFFERED_MESSAGES: usize = 4;
+/// How long a call is held for a rank that has not started. The client then asks again.
+const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tonic::async_trait]
 impl AgentSteps for NodeService {
@@ -83,6 +87,9 @@ impl AgentSteps for NodeService {
         let caller = request.extensions().get::<PeerInfo>().cloned();
         let mut inbound = request.into_inner();
         let call = inbound.message().await?.and_then(|first| first.call).unwrap_or_default();
+        if call.signal.is_none() {
+            let _ = tokio::time::timeout(START_TIMEOUT, self.await_start(call.token, call.rank)).await;
+        }
         if !(call.signal.is_some() && self.readers.is_manager(call.token, call.permit.as_ref(), true)) {
             self.check_reader(call.token, call.permit.as_ref(), caller.as_ref())?;
             self.readers.check_steps(call.permit.as_ref())?;
@@ -129,6 +136,16 @@ impl AgentSteps for NodeService {
 }
 
 impl NodeService {
+    /// The leader tells the client and the agent of an attempt at the same moment, so a call often comes first.
+    async fn await_start(&self, token: u64, rank: u32) {
+        let dir = self.attempts.rank_dir(token, rank);
+        let mut changes = self.rank_changes.subscribe(token);
+        let is_over = || if dir.exists() { has_ended(&dir) } else { self.attempts.is_packed(token) };
+        while !block_in_place(|| has_started(&dir) || is_over()) {
+            changes.next().await;
+        }
+    }
+
     /// Connects to the step's supervisor, or to the shim that starts one.
     fn reach(&self, call: &StepCall) -> Result<OwnedFd, Status> {
         let (dir, token) = (self.attempts.rank_dir(call.token, call.rank), call.token);
@@ -146,11 +163,10 @@ impl NodeService {
             Ok(step) => return Ok(step),
             Err(refused) => refused,
         };
-        let runs = || ControlPage::open(&dir.join(record::CONTROL)).is_ok_and(|page| page.phase() == Phase::Started);
         Err(match (refused.kind(), &call.what) {
             _ if !dir.exists() => missing(&self.attempts, token),
             _ if has_ended(&dir) => error::refusal(reason::NOT_FOUND, format!("attempt {token} has ended here")),
-            _ if !runs() => Status::unavailable(format!("attempt {token} has not started yet")),
+            _ if !has_started(&dir) => Status::unavailable(format!("attempt {token} has not started yet")),
             (io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused, Some(What::Step(step @ 1..))) => {
                 error::refusal(reason::NOT_FOUND, format!("step {step} has ended"))
             }
@@ -167,6 +183,10 @@ impl NodeService {
             _ => Status::unavailable(format!("attempt {token}: {refused}")),
         })
     }
+}
+
+fn has_started(rank_dir: &Path) -> bool {
+    ControlPage::open(&rank_dir.join(record::CONTROL)).is_ok_and(|page| page.phase() == Phase::Started)
 }
 
 fn single_reply(message: FromStep) -> Response<ReceiverStream<Result<FromStep, Status>>> {
