@@ -263,6 +263,27 @@ fn piped_stdin_reaches_the_job_that_reads_it() {
 }
 
 #[test]
+fn input_that_is_sent_ahead_survives_an_agent_restart_and_returns_to_its_file() {
+    let mut cluster = Cluster::with_nodes();
+    let lines: String = (0..2_000_000).map(|line| format!("{line:07}\n")).collect();
+    fs::write(cluster.path("data"), &lines).expect("a file");
+    let mut shell = fs::File::open(cluster.path("data")).expect("it is there");
+    let script =
+        "cd \"$0\"; head -c 2000000 >got; touch paused; until [ -e go ]; do sleep 0.1; done; head -c 6000000 >>got";
+    let dir = cluster.path("").display().to_string();
+    let mut command = cluster.command(&["run", "--nodelist", "cores", "--", "sh", "-c", script, &dir]);
+    command.stdin(shell.try_clone().expect("a descriptor"));
+    let running = Running::start(command);
+    cluster.until("the job has paused", |cluster| cluster.path("paused").exists());
+    cluster.kill_agent("cores");
+    cluster.agent("cores", &[]);
+    fs::write(cluster.path("go"), "").expect("a file");
+    running.ended().ok();
+    assert!(fs::read_to_string(cluster.path("got")).expect("a file") == lines[..8_000_000]);
+    assert_eq!(std::io::Seek::stream_position(&mut shell).expect("an offset"), 8_000_000);
+}
+
+#[test]
 fn piped_input_resumes_after_an_agent_restart() {
     let mut cluster = Cluster::with_nodes();
     for (round, end) in [Cluster::kill_agent, Cluster::stop_agent].into_iter().enumerate() {

@@ -1,7 +1,8 @@
 //! Passes the input piped to `ares run` to the job's first process. Input is peeked only on the job's request, and
 //! consumed only once the job has read it, so that the rest stays for the shell:
-//! `while read x; do ares run -- true; done <list` keeps its list.
+//! `while read x; do ares run -- true; done <list` keeps its list. Once the job has read much, the rest is sent ahead.
 
+use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -27,6 +28,8 @@ use crate::input::stdin::{MAX_CHUNK_BYTES, Peek, is_waiting};
 
 /// Bytes kept for the job's next attempt, which reads the input from the beginning.
 const MAX_REPLAY_BYTES: usize = 64 << 20;
+/// Up to here each piece waits for the job's request, which takes a round trip. Then only flow control holds input back.
+const ON_DEMAND_BYTES: usize = 1 << 20;
 /// How long to wait, after the job's end, for its agent to report how much was read.
 const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
@@ -65,24 +68,35 @@ impl Reader {
 /// The input, including what earlier attempts were sent.
 struct Input {
     reader: Reader,
-    /// All bytes seen, or only the last piece once `lost` is set.
-    read: Vec<u8>,
+    /// The last [`MAX_REPLAY_BYTES`] that were seen, which is far more than a broken connection loses.
+    read: VecDeque<u8>,
     /// Bytes peeked, and how many of them the job has read.
     seen: usize,
     taken: usize,
-    /// `seen` and `taken` differ.
+    /// The job may leave some of what was seen.
     is_open: Arc<AtomicBool>,
     /// The newest attempt has read some input, and was disconnected from the rest.
     is_cut: Arc<AtomicBool>,
     ended: bool,
-    /// More was read than is kept, so another attempt can't start from the beginning.
-    lost: bool,
 }
 
 impl Input {
     fn new(from: OwnedFd) -> Self {
-        let (reader, is_open) = (Reader::new(from), Arc::default());
-        Self { reader, read: Vec::new(), seen: 0, taken: 0, is_open, is_cut: Arc::default(), ended: false, lost: false }
+        let reader = Reader::new(from);
+        Self {
+            reader,
+            read: VecDeque::new(),
+            seen: 0,
+            taken: 0,
+            is_open: Arc::default(),
+            is_cut: Arc::default(),
+            ended: false,
+        }
+    }
+
+    /// Whether another attempt can start from the beginning.
+    fn can_replay(&self) -> bool {
+        self.read.len() == self.seen
     }
 
     /// The input after the first `at` bytes, which the job has read; empty at the end.
@@ -90,7 +104,9 @@ impl Input {
         let start = at.checked_sub(self.seen - self.read.len());
         let start = start.ok_or_else(|| io::Error::other("the job requests input that is no longer buffered"))?;
         if start < self.read.len() {
-            return Ok(self.read[start..self.read.len().min(start + MAX_CHUNK_BYTES)].to_vec());
+            let (front, back) = self.read.as_slices();
+            let rest = if start < front.len() { &front[start..] } else { &back[start - front.len()..] };
+            return Ok(rest[..rest.len().min(MAX_CHUNK_BYTES)].to_vec());
         }
         if self.ended {
             return Ok(Vec::new());
@@ -99,12 +115,9 @@ impl Input {
         let piece = self.reader.next().await?;
         self.ended = piece.is_empty();
         self.seen += piece.len();
-        self.is_open.store(self.seen > self.taken, Ordering::Release);
-        self.lost |= self.read.len() + piece.len() > MAX_REPLAY_BYTES;
-        match self.lost {
-            true => self.read = piece.clone(),
-            false => self.read.extend(&piece),
-        }
+        self.update_is_open();
+        self.read.drain(..(self.read.len() + piece.len()).saturating_sub(MAX_REPLAY_BYTES));
+        self.read.extend(&piece);
         Ok(piece)
     }
 
@@ -115,7 +128,19 @@ impl Input {
             self.reader.source.take(more);
             self.taken += more;
         }
-        self.is_open.store(self.seen > self.taken, Ordering::Release);
+        self.update_is_open();
+    }
+
+    /// The attempt has ended after reading `count` bytes. A file gets back what was sent ahead.
+    fn settle(&mut self, count: usize) {
+        if count < self.taken && self.reader.source.give_back(self.taken - count) {
+            self.taken = count;
+        }
+        self.take(count);
+    }
+
+    fn update_is_open(&self) {
+        self.is_open.store(self.seen > self.taken.min(ON_DEMAND_BYTES), Ordering::Release);
     }
 }
 
@@ -211,7 +236,7 @@ struct Transfer {
 
 async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<Input>) {
     let mut input = input.lock().await;
-    if input.lost {
+    if !input.can_replay() {
         eprintln!("Cancelling job {job_id}: it is restarting, and its input cannot be replayed.");
         let cancelled = cancel(client, job_id, user()).await;
         if let Err(failure) = cancelled {
@@ -281,16 +306,18 @@ async fn attempt(
         ..Default::default()
     };
     pieces.send(first).await.map_err(gone)?;
-    let mut wanted = AgentLogsClient::new(transport).send_input(ReceiverStream::new(stream)).await?.into_inner();
+    // Input that the job does not read yet must not hold up the calls for its output.
+    let mut agent = AgentLogsClient::new(transport.exclusive());
+    let mut wanted = agent.send_input(ReceiverStream::new(stream)).await?.into_inner();
     let mut pieces = Some(pieces);
     let mut wants_input = false;
     loop {
         // The agent may go while the job waits for input that is slow to come.
-        let data = tokio::select! {
+        let (room, data) = tokio::select! {
             biased;
             demand = wanted.next() => match demand {
                 Some(Ok(demand)) if demand.is_over => {
-                    input.take(usize::try_from(demand.read).unwrap_or(usize::MAX));
+                    input.settle(usize::try_from(demand.read).unwrap_or(usize::MAX));
                     return Ok(());
                 }
                 Some(Ok(v1::InputWanted { resume_at: Some(offset), .. })) => {
@@ -299,36 +326,47 @@ async fn attempt(
                 }
                 Some(Ok(_)) => {
                     sent.get_or_insert(0);
-                    wants_input = pieces.is_some();
+                    wants_input = true;
                     continue;
                 }
                 Some(Err(status)) => break Err(status),
                 None => break Err(tonic::Status::unavailable("its agent has stopped")),
             },
-            data = input.after(sent.unwrap_or(0)), if wants_input => match data {
-                Ok(data) => data,
-                Err(error) if *sent == Some(0) => {
-                    eprintln!("Cannot read standard input: {error}. Closing the job's input.");
-                    Vec::new()
-                }
-                Err(error) => break Err(tonic::Status::data_loss(format!("cannot read standard input: {error}"))),
-            },
+            // If the call has broken, its status has the reason.
+            Some(next) = next_piece(pieces.clone(), input, sent.unwrap_or(0)), if wants_input => next,
         };
-        let is_last = data.is_empty();
+        let data = match data {
+            Ok(data) => data,
+            Err(error) if *sent == Some(0) => {
+                eprintln!("Cannot read standard input: {error}. Closing the job's input.");
+                Vec::new()
+            }
+            Err(error) => break Err(tonic::Status::data_loss(format!("cannot read standard input: {error}"))),
+        };
         *sent = sent.map(|sent| sent + data.len());
-        wants_input = false;
-        if let Some(to) = &pieces {
-            // On failure, the call's status has the reason.
-            let _ = to.send(v1::InputPiece { data: data.into(), ..Default::default() }).await;
-        }
+        wants_input = sent.is_some_and(|sent| sent >= ON_DEMAND_BYTES);
         // The agent ends the call once it has received everything.
-        pieces.take_if(|_| is_last);
+        if data.is_empty() {
+            pieces = None;
+        }
+        room.send(v1::InputPiece { data: data.into(), ..Default::default() });
     }
+}
+
+/// Waits for room in the call, and then for the input after `at`. `None` if the call takes no more.
+async fn next_piece(
+    pieces: Option<mpsc::Sender<v1::InputPiece>>,
+    input: &mut Input,
+    at: usize,
+) -> Option<(mpsc::OwnedPermit<v1::InputPiece>, io::Result<Vec<u8>>)> {
+    let room = pieces?.reserve_owned().await.ok()?;
+    Some((room, input.after(at).await))
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::Read;
+    use std::os::unix::fs::FileExt;
     use std::pin::Pin;
 
     use proto::Identity;
@@ -409,14 +447,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_input_chunk_can_be_resent_beyond_the_replay_limit() {
-        let (reader, mut writer) = std::io::pipe().unwrap();
-        let mut input = Input { lost: true, ..Input::new(reader.into()) };
-        for (at, piece) in [(0, b"one"), (3, b"two")] {
-            std::io::Write::write_all(&mut writer, piece).unwrap();
-            assert_eq!(input.after(at).await.unwrap(), piece);
-        }
-        assert_eq!(input.after(4).await.unwrap(), b"wo");
+    async fn recent_input_can_be_resent_beyond_the_replay_limit() {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(b"end", MAX_REPLAY_BYTES as u64).unwrap();
+        let mut input = Input::new(file.into());
+        while !input.after(input.seen).await.unwrap().is_empty() {}
+        assert!(!input.can_replay());
+        assert_eq!(input.after(MAX_REPLAY_BYTES + 1).await.unwrap(), b"nd");
+        assert_eq!(input.after(3).await.unwrap()[0], 0);
         assert!(input.after(2).await.is_err());
     }
 

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
+use bytes::{Buf, BytesMut};
 use job_runtime::line_buffer::complete_lines;
 use job_runtime::own_binary;
 use job_runtime::steps::{DURABLE_ID, LINE_BUFFERED, RECONNECT_TIMEOUT, STANDS_IN};
@@ -31,8 +32,10 @@ use crate::messages::attempts::ended_within;
 use crate::output;
 use crate::process::terminal::{self, Console, Event};
 
-/// Reading pauses at this many bytes of unconsumed input.
-const WINDOW: usize = 256 << 10;
+/// Reading pauses at this many bytes of unconsumed input, which is half of what a node accepts.
+const WINDOW: usize = 2 << 20;
+/// The same until the command has consumed as much: the input may be meant for other programs.
+const FIRST_WINDOW: usize = 256 << 10;
 /// Capacity of the outgoing message queue.
 const MAX_QUEUED_MESSAGES: usize = 4;
 /// Reconnect delays, and the delay before checking that the attempt is still alive.
@@ -417,7 +420,8 @@ impl StepSession<'_> {
                 part((to, from), ToStep { seen: self.printed, ..Default::default() }).await;
                 return Ok(Some(SessionEnd::Ended(end)));
             }
-            let (has_message, takes_input) = (self.has_message(), self.is_open && self.input.unsent.len() < WINDOW);
+            let has_message = self.has_message();
+            let takes_input = self.is_open && self.input.has_room();
             let last = tokio::select! {
                 heard = from.message(), if self.end.is_none() => {
                     let heard = heard?.ok_or_else(cut)?;
@@ -552,7 +556,7 @@ async fn part((to, mut from): StepStream, last: ToStep) {
 /// Input that the command has not consumed yet.
 #[derive(Default)]
 struct Input {
-    unsent: Vec<u8>,
+    unsent: BytesMut,
     /// How much of it the present call has sent.
     sent: usize,
     taken: u64,
@@ -564,7 +568,7 @@ impl Input {
     /// An empty piece is the end.
     fn add(&mut self, piece: Vec<u8>) {
         self.has_ended |= piece.is_empty();
-        self.unsent.extend(piece);
+        self.unsent.extend_from_slice(&piece);
     }
 
     fn send_again(&mut self) {
@@ -574,9 +578,13 @@ impl Input {
     /// Drops acknowledged input. `taken` is the total that the command has consumed.
     fn forget(&mut self, taken: u64) {
         let more = usize::try_from(taken.saturating_sub(self.taken)).unwrap_or(usize::MAX).min(self.unsent.len());
-        self.unsent.drain(..more);
+        self.unsent.advance(more);
         self.sent = self.sent.saturating_sub(more);
         self.taken = self.taken.max(taken);
+    }
+
+    fn has_room(&self) -> bool {
+        self.unsent.len() < if self.taken < FIRST_WINDOW as u64 { FIRST_WINDOW } else { WINDOW }
     }
 
     fn is_due(&self) -> bool {

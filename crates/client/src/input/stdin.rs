@@ -107,6 +107,11 @@ impl Peek {
         }
     }
 
+    /// Undoes taking the last `count` bytes. Only a file can.
+    pub fn give_back(&self, count: usize) -> bool {
+        matches!(self.kind, Kind::File) && seek(&self.from, SeekFrom::Current(-(count as i64))).is_ok()
+    }
+
     fn wait(&self, at_most: Option<&Timespec>) -> rustix::io::Result<usize> {
         poll(&mut [PollFd::from_borrowed_fd(self.from.as_fd(), PollFlags::IN)], at_most)
     }

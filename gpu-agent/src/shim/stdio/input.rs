@@ -1,6 +1,6 @@
 //! A job's standard input. The shim of rank 0 holds the pipe and counts the bytes, so a client can resume after a restart
 //! of the agent or of a relaying replica. The client is asked for data only when a process waits to read: its own input
-//! may be meant for other programs (`while read ...; do ares run`).
+//! may be meant for other programs (`while read ...; do ares run`). It may send without being asked.
 //!
 //! A job would take a closed pipe for the end of its input. So if it waits for a client that is dead, it is killed.
 

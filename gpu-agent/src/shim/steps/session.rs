@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes, BytesMut};
 use job_runtime::steps::RECONNECT_TIMEOUT;
 use job_runtime::steps::task_log::{Recorder, TaskExit, TaskUsage};
 use nix::sys::signal::{Signal, killpg};
@@ -93,7 +93,7 @@ pub struct Session {
     /// The command's stdin, also used to resize a terminal; `None` once closed.
     input: Option<OwnedFd>,
     is_terminal: bool,
-    unwritten: Vec<u8>,
+    unwritten: BytesMut,
     input_ends: bool,
     /// Bytes of input that the command's pipe or terminal has taken.
     taken: u64,
@@ -138,7 +138,7 @@ impl Session {
             sources,
             input: Some(input),
             is_terminal: false,
-            unwritten: Vec::new(),
+            unwritten: BytesMut::new(),
             input_ends: false,
             taken: 0,
             held: VecDeque::new(),
@@ -291,7 +291,7 @@ impl Session {
             match rustix::io::write(input, &self.unwritten) {
                 Ok(0) | Err(Errno::AGAIN) => return,
                 Ok(length) => {
-                    self.unwritten.drain(..length);
+                    self.unwritten.advance(length);
                     self.taken += length as u64;
                 }
                 Err(Errno::INTR) => {}
