@@ -166,7 +166,7 @@ mod tests {
         let whole = Cli::command();
         let names = whole.get_subcommands().map(clap::Command::get_name);
         let brief: Vec<(&str, clap::Command)> = names.filter_map(|name| Some((name, Cli::brief(name)?))).collect();
-        assert_eq!(brief.len(), 13);
+        assert_eq!(brief.len(), 16);
         for (name, parser) in brief {
             assert_eq!(built(parser, name), built(whole.clone(), name), "{name}");
         }

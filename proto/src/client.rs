@@ -61,6 +61,8 @@ pub struct Client {
     /// Called with a given address that answers for another cluster, while the known cluster still answers at another
     /// given address.
     pub on_stranger: Option<fn(&str)>,
+    /// Called with the given addresses and a newly found leader.
+    pub on_leader: Option<fn(&[String], &str)>,
     /// Called once per call to obtain a new credential, if no replica recognizes its token or pass any more.
     pub on_ended: Option<fn() -> Option<AccessToken>>,
     /// Called after each backoff to look up the replicas, in case all known ones are gone.
@@ -145,6 +147,7 @@ impl Client {
             patience: Patience::default(),
             on_silence: None,
             on_stranger: None,
+            on_leader: None,
             on_ended: None,
             find_members: None,
             takes_ca: false,

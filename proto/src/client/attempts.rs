@@ -171,10 +171,15 @@ impl<'a> Attempts<'a> {
 
     /// This replica has answered a call for the leader.
     fn note_leader(&self, addr: String) {
-        if self.to_leader {
-            let mut known = self.client.known();
-            known.unreached.take_if(|_| self.named.as_ref() == Some(&addr));
-            known.leader = Some(addr);
+        if !self.to_leader {
+            return;
+        }
+        let mut known = self.client.known();
+        known.unreached.take_if(|_| self.named.as_ref() == Some(&addr));
+        let is_new = known.leader.replace(addr.clone()).is_none_or(|before| before != addr);
+        drop(known);
+        if is_new && let Some(on_leader) = self.client.on_leader {
+            on_leader(&self.client.shared.servers, &addr);
         }
     }
 

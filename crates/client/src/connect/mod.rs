@@ -14,7 +14,7 @@ pub(crate) mod unknown_users;
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, TcpListener, ToSocketAddrs};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::Duration;
 
@@ -35,9 +35,15 @@ pub const DEFAULT_SERVER: &str = "127.0.0.1:7401";
 /// In seconds.
 const DEFAULT_TIMEOUT: u64 = 15;
 
-/// A client of the cluster that the options name.
+/// The user's directory for what saves a command time, and may be deleted.
+pub fn cache_dir() -> Option<PathBuf> {
+    let of = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    Some(of("XDG_CACHE_HOME").or_else(|| Some(of("HOME")?.join(".cache")))?.join("ares"))
+}
+
+/// A client of the cluster that the options name. It stays with one replica, since a connection costs more than a call.
 pub fn client(global: &Global) -> Result<Client, Failure> {
-    let mut client = client_with_token(global, &Secret::default())?;
+    let mut client = client_with_token(global, &Secret::default())?.staying();
     if global.timeout.is_none() && is_within_attempt(global) {
         // An outage must not fail the job. If it outlasts the lease, the shim ends this process.
         client.patience.call = follow::UNLIMITED_TIMEOUT;
@@ -109,7 +115,7 @@ fn client_holding(
     ca: Option<Ca>,
     token: Option<AccessToken>,
 ) -> Result<Client, Failure> {
-    let servers = servers(global)?;
+    let servers = replica_cache::with_leader_first(servers(global)?);
     let identity = holding(token.as_ref(), ca, Identity::new(cluster_id(global)?, join_token.expose())?)?;
     let identity = identity.named(&user());
     let (known, given) = (replica_cache::load_cached(&servers), servers.clone());
@@ -119,6 +125,7 @@ fn client_holding(
     client.patience = Patience { call, attempt: call.min(Duration::from_secs(5)) };
     client.on_silence = Some(silent);
     client.on_stranger = Some(stranger);
+    client.on_leader = Some(replica_cache::save_leader);
     if is_within_attempt(global) {
         client.find_members = Some(replica_cache::load_from_agent);
     }

@@ -11,9 +11,7 @@ use job_runtime::variables::{ATTEMPT_DIR, REPLICAS_FILE};
 use proto::Members;
 
 fn dir() -> Option<PathBuf> {
-    let of = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let cache = of("XDG_CACHE_HOME").or_else(|| Some(of("HOME")?.join(".cache")))?;
-    Some(cache.join("ares/replicas"))
+    Some(super::cache_dir()?.join("replicas"))
 }
 
 /// The newest members that are kept for these addresses.
@@ -37,11 +35,44 @@ const FILE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Keeps the members for all of these addresses. A failed write is harmless, since the next answer names them again.
 pub fn save(servers: &[String], members: &Members) {
+    let servers = servers.to_vec();
+    let members = members.clone();
+    write_in_time(move |dir| write(dir, &servers, &members));
+}
+
+/// Moves the last known leader to the front, which saves a redirect and its connection. Only the order of the given
+/// addresses changes, so whoever names one replica still asks that one.
+pub fn with_leader_first(mut servers: Vec<String>) -> Vec<String> {
+    if servers.len() > 1
+        && let Some(leader) = dir().and_then(|dir| fs::read_to_string(dir.join(leader_file(&servers))).ok())
+    {
+        servers.sort_by_key(|server| *server != leader);
+    }
+    servers
+}
+
+/// Keeps the leader if it is one of the given `servers`, but not their first.
+pub fn save_leader(servers: &[String], leader: &str) {
+    if !servers.iter().skip(1).any(|server| server == leader) {
+        return;
+    }
+    let file = leader_file(servers);
+    let leader = leader.to_owned();
+    write_in_time(move |dir| {
+        atomic_file::write(&dir.join(file), leader.as_bytes(), DEFAULT_MODE, Durability::Unsynced)
+    });
+}
+
+/// The same in any order of the `servers`.
+fn leader_file(servers: &[String]) -> String {
+    format!("{}.leader", servers.iter().min().map_or("", String::as_str))
+}
+
+fn write_in_time(write: impl FnOnce(&Path) -> io::Result<()> + Send + 'static) {
     let Some(dir) = dir() else { return };
-    let (servers, members) = (servers.to_vec(), members.clone());
     let (done, kept) = mpsc::channel();
     std::thread::spawn(move || {
-        if let Err(error) = write(&dir, &servers, &members) {
+        if let Err(error) = write(&dir) {
             tracing::debug!(%error, dir = %dir.display(), "failed to cache the replica addresses");
         }
         let _ = done.send(());

@@ -74,7 +74,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let line = line.over(directives(&script)?);
     check_clusters(&line)?;
     let (line, program) = prepare(line, script, command_path::links_dir().map(Links::In).as_ref())?;
-    let client = client(global)?.staying();
+    let client = client(global)?;
     runtime()?.block_on(async {
         let failed = |fault: SlurmError| fault.with_context("Batch job submission failed");
         let mut spec = described(&client, &line, &program, global).await.map_err(failed)?;

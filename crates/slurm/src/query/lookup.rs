@@ -175,7 +175,7 @@ impl<'a, T> Rows<'a, T> {
     ) -> Result<Self, proto::Error> {
         // A job that ended between two pages is on both, and the later one tells its end.
         let (mut places, mut outdated) = (HashMap::<u64, Range<usize>>::new(), HashSet::new());
-        let client = self.client.staying();
+        let client = self.client.clone();
         let mut reply = client.list_jobs(&request).await?;
         loop {
             let is_last = reply.next_page.is_empty();

@@ -45,7 +45,7 @@ pub async fn translate(
     mut draft: Draft,
 ) -> Result<JobArgs, SlurmError> {
     let needs_nodes = line.has("segment") || Size::depends_on_cluster(line)?;
-    let partitions = partitions::all(client, needs_nodes).await?;
+    let (partitions, accounts) = tokio::try_join!(partitions::all(client, needs_nodes), Accounts::load(client))?;
     let chosen = partitions::chosen(&partitions, &line.list("partition"))?;
     let mut machines = if needs_nodes { nodes::all(client).await? } else { Vec::new() };
     machines.retain(|node| chosen.iter().any(|partition| partitions::has(partition, &node.name)));
@@ -63,7 +63,7 @@ pub async fn translate(
     environment::fill_from_options(&mut draft, line, size.tasks, per_node)?;
     fill_placement(&mut draft, line, size, &machines)?;
     fill_priority(&mut draft, client, line).await?;
-    fill_account(&mut draft, client, line).await?;
+    fill_account(&mut draft, client, line, &accounts).await?;
     let is_one_node = size.nodes == Some(1) || line.value("gpus") == Some("1");
     if let Some(text) = line.nonempty("constraint") {
         set!(draft.constraint = constraint::expand(text, is_one_node)?);
@@ -157,8 +157,7 @@ async fn priority_class(client: &Client, qos: &str) -> Result<Option<String>, Sl
     Ok(Some(lower))
 }
 
-async fn fill_account(draft: &mut Draft, client: &Client, line: &Line) -> Result<(), SlurmError> {
-    let accounts = Accounts::load(client).await?;
+async fn fill_account(draft: &mut Draft, client: &Client, line: &Line, accounts: &Accounts) -> Result<(), SlurmError> {
     let account = match line.value("account") {
         Some(name) => accounts.stored_name(name),
         // The cluster would choose the same account, but SLURM_JOB_ACCOUNT needs it here.

@@ -159,11 +159,11 @@ fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), Sl
             let steps = running_steps(&Follower::new(&client, global), &names).await?;
             render(line, "steps", &steps, show::step, squeue::json::step)
         } else if begins(what, "nodes", 1) {
-            let (nodes, partitions) = (nodes::all(&client).await?, partitions::all(&client, true).await?);
+            let (nodes, partitions) = tokio::try_join!(nodes::all(&client), partitions::all(&client, true))?;
             let nodes = chosen(nodes, |node| &node.name, &names, "Node")?;
             render(line, "nodes", &nodes, |it| show::node(it, &partitions), |it| sinfo::json::node(it, &partitions))
         } else if begins(what, "partitions", 1) {
-            let (nodes, partitions) = (nodes::all(&client).await?, partitions::all(&client, true).await?);
+            let (nodes, partitions) = tokio::try_join!(nodes::all(&client), partitions::all(&client, true))?;
             let all = chosen(partitions, |partition| &partition.name, &names, "Partition")?;
             render(line, "partitions", &all, |it| show::partition(it, &nodes), |it| sinfo::json::partition(it, &nodes))
         } else {

@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use client::connect::{client, runtime};
 use client::global::Global;
 use client::partitions;
+use futures::future::try_join;
 use proto::v1;
 
 use super::common::{COMMON, print_each_time};
@@ -65,9 +66,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let runtime = runtime()?;
     let wanted = SinfoQuery::of(&line)?;
     print_each_time(&line, || {
-        let (nodes, partitions) = runtime.block_on(async {
-            Ok::<_, proto::Error>((nodes::all(&client).await?, partitions::all(&client, true).await?))
-        })?;
+        let (nodes, partitions) = runtime.block_on(try_join(nodes::all(&client), partitions::all(&client, true)))?;
         Ok(wanted.lines(&partitions, &nodes))
     })
 }
