@@ -15,6 +15,30 @@ fn upload(cluster: &Cluster, verb: &str, rest: &[&str]) -> Ran {
 }
 
 #[test]
+fn a_remembered_upload_is_never_stale() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    write(&cluster, "notes", "one");
+    let run_on = |cluster: &Cluster, project: &Cluster| {
+        let mut command = cluster.command(&["run", "--upload", ".", "--", "cat", "notes"]);
+        command.current_dir(project.path("project")).env("XDG_CACHE_HOME", project.path("cache"));
+        crate::harness::run(command).ok().out
+    };
+    cluster.until("the digest is cached", |cluster| {
+        assert_eq!(run_on(cluster, cluster), "one");
+        cluster.path("cache/ares/uploads").exists()
+    });
+    let mut other = Cluster::start();
+    other.agent("n1", &[]);
+    assert_eq!([run_on(&cluster, &cluster), run_on(&other, &cluster)], ["one", "one"]);
+    let notes = cluster.path("project/notes");
+    let modified = notes.metadata().unwrap().modified().unwrap();
+    write(&cluster, "notes", "two");
+    fs::File::open(notes).unwrap().set_modified(modified).unwrap();
+    assert_eq!(run_on(&cluster, &cluster), "two");
+}
+
+#[test]
 fn each_attempt_gets_its_own_copy_of_the_upload() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);

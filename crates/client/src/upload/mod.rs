@@ -6,12 +6,15 @@ mod differences;
 mod git;
 mod git_pattern;
 mod ignore_rules;
+mod known_archive;
 mod listing;
 mod named_files;
 mod paths;
 mod search_paths;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
 
 use proto::upload::SendError;
 use proto::{Client, reason, v1};
@@ -20,6 +23,7 @@ use crate::connect::user;
 use crate::exit::{FAILURE, Failure};
 use crate::job::directory;
 use crate::output::progress::{Progress, bar};
+use known_archive::KnownArchive;
 use listing::{Listing, MAX_NAMES_SHOWN};
 
 const MAX_NAMES_IN_PREVIEW: usize = 50;
@@ -32,13 +36,42 @@ pub async fn send(
     spec: &mut v1::JobSpec,
 ) -> Result<(), Failure> {
     let (listing, directory) = prepare(client, dir.as_ref(), env_files, spec).await?;
-    // In another thread, so that the connections keep answering pings.
-    let pack = move || {
-        archive::pack(&listing).map(|packed| (packed, listing.repository.as_deref().and_then(git::commit), listing))
-    };
-    let ((archive, digest), git_commit, listing) =
-        tokio::task::spawn_blocking(pack).await.map_err(std::io::Error::from)??;
-    let (mut progress, size) = (Progress::new(), archive.metadata()?.len());
+    let listing = Arc::new(listing);
+    let (git_commit, summary, fingerprint) = tokio::try_join!(
+        in_thread(&listing, |listing| listing.repository.as_deref().and_then(git::commit)),
+        in_thread(&listing, |listing| listing.summary(MAX_NAMES_SHOWN)),
+        in_thread(&listing, |listing| known_archive::fingerprint(listing, SystemTime::now())),
+    )?;
+    let (digest, has_sent) = store(client, &listing, fingerprint).await?;
+    eprintln!("{} {summary}.", if has_sent { "Uploaded" } else { "Already uploaded:" });
+    spec.body.get_or_insert_default().upload =
+        Some(v1::Upload { digest, directory, git_commit: git_commit.unwrap_or_default() });
+    Ok(())
+}
+
+/// Meanwhile the connections keep answering pings.
+async fn in_thread<T: Send + 'static>(listing: &Arc<Listing>, work: fn(&Listing) -> T) -> std::io::Result<T> {
+    let listing = listing.clone();
+    Ok(tokio::task::spawn_blocking(move || work(&listing)).await?)
+}
+
+/// Returns the digest of the listing's archive once the cluster has that, and whether any of it had to be sent.
+async fn store(
+    client: &Client,
+    listing: &Arc<Listing>,
+    fingerprint: Option<String>,
+) -> Result<(String, bool), Failure> {
+    let known = fingerprint.as_ref().and_then(|fingerprint| KnownArchive::find(&listing.root, fingerprint));
+    if let Some(KnownArchive { digest, size, .. }) = known {
+        let request = v1::PutUploadRequest { user: user(), digest: digest.clone(), size, ..Default::default() };
+        // A refusal comes again below, and then has its advice.
+        if client.put_upload(&request).await.is_ok_and(|reply| reply.durable) {
+            return Ok((digest, false));
+        }
+    }
+    let (archive, digest) = in_thread(listing, archive::pack).await??;
+    let size = archive.metadata()?.len();
+    let mut progress = Progress::new();
     let show = |received: u64| progress.now_and_then(|| bar(received >> 10, size >> 10, "KiB uploaded"));
     let has_sent =
         proto::upload::send(client, &user(), &digest, &archive, show).await.map_err(|error| match error {
@@ -48,11 +81,12 @@ pub async fn send(
             SendError::Cluster(error) => error.into(),
             SendError::Archive(error) => error.into(),
         })?;
-    drop(progress);
-    eprintln!("{} {}.", if has_sent { "Uploaded" } else { "Already uploaded:" }, listing.summary(MAX_NAMES_SHOWN));
-    spec.body.get_or_insert_default().upload =
-        Some(v1::Upload { digest, directory, git_commit: git_commit.unwrap_or_default() });
-    Ok(())
+    if let Some(fingerprint) = fingerprint
+        && let Err(error) = (KnownArchive { fingerprint, digest: digest.clone(), size }).save(&listing.root)
+    {
+        tracing::debug!(%error, "failed to cache the digest of the upload");
+    }
+    Ok((digest, has_sent))
 }
 
 /// For a dry run: makes the same checks, and takes the upload out of the spec.
