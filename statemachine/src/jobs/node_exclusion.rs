@@ -90,6 +90,25 @@ impl State {
         }
     }
 
+    /// Lets the jobs that a node could not start, and all arrays, use it again now that it is back in service.
+    pub(crate) fn lift_exclusions_of_repaired(&mut self, node: NodeId) {
+        let was_refused = |task: &Task| {
+            task.avoid.contains(&node)
+                && task.attempts.back().is_some_and(|last| last.verdict == VerdictKind::LaunchNode)
+        };
+        let tasks: Vec<TaskKey> =
+            self.tasks.iter().filter(|(_, task)| was_refused(&task.value)).map(|(key, _)| *key).collect();
+        for key in tasks {
+            self.tasks.update(&key, |task| task.value.avoid.retain(|avoided| *avoided != node));
+        }
+        let suspects_it = |job: &Job| job.array().is_some_and(|(_, progress)| progress.suspects.contains_key(&node));
+        let arrays: Vec<JobId> =
+            self.jobs.iter().filter(|(_, job)| suspects_it(&job.value)).map(|(id, _)| *id).collect();
+        for id in arrays {
+            self.jobs.update(&id, |job| job.value.progress_mut().map(|progress| progress.suspects.remove(&node)));
+        }
+    }
+
     /// Counts the closed attempt of an array's task for or against its node.
     pub(crate) fn update_suspects(&mut self, lease: &Lease, verdict: VerdictKind) {
         let [Part { node, .. }] = lease.parts[..] else { return };

@@ -275,6 +275,22 @@ fn failed_launches_move_the_job_and_leave_the_node_in_service() {
     assert_eq!(world.state.nodes.get(&node).unwrap().value.admin, NodeAdmin::Ready);
 }
 
+#[test]
+fn a_node_that_is_back_in_service_is_no_longer_avoided_by_the_jobs_that_it_refused() {
+    let mut world = World::new();
+    let (node, _) = world.register(RegisterNode { version: "0.6.0".into(), ..new_node("n1", 1, 1) });
+    let id = world.submit(one_gpu());
+    let token = world.place(id, &[node]).unwrap();
+    let failed = PartReport::LaunchFailed { fault: LaunchFault::Node, why: "no scratch".into(), in_vain: false };
+    world.report(node, token, failed).unwrap();
+    world.report(node, token, PartReport::Released).unwrap();
+    let out = Some(NodeOut { reason: "CHECK_FAILED".into(), evict_in_ms: None, cause: None });
+    world.run(Command::NodeAdmin { node, out });
+    assert_eq!(world.task(id).avoid, [node]);
+    world.run(Command::NodeAdmin { node, out: None });
+    assert!(world.task(id).avoid.is_empty());
+}
+
 /// A gang that has just started, with a limit of ten minutes.
 fn limited_gang() -> Gang {
     let mut gang = Gang::running(LEVEL);

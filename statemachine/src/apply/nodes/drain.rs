@@ -111,7 +111,11 @@ impl State {
     /// Sets whether the node takes work, and keeps its timer in step.
     pub(crate) fn set_admin(&mut self, id: NodeId, admin: NodeAdmin) {
         let new = admin.timer(id);
+        let is_ready = admin == NodeAdmin::Ready;
         let old = self.nodes.update(&id, |node| std::mem::replace(&mut node.value.admin, admin));
+        if is_ready && matches!(old, Some(NodeAdmin::Out { .. })) && self.meta.level >= 7 {
+            self.lift_exclusions_of_repaired(id);
+        }
         if let Some(old) = old.and_then(|admin| admin.timer(id)) {
             self.index.timers.remove(&old);
         }
