@@ -338,6 +338,7 @@ async fn run_tasks(replica: &Replica, array: JobId, tasks: u32) {
         linked: Default::default(),
         began_ms: Default::default(),
         driver: String::new(),
+        has_unified_memory: false,
     };
     let Reply::Registered { node, epoch } = propose(replica, Command::RegisterNode(Box::new(register))).await else {
         panic!("a registration");

@@ -143,6 +143,7 @@ fn machine() -> RegisterNode {
         linked: Default::default(),
         began_ms: Default::default(),
         driver: String::new(),
+        has_unified_memory: false,
     }
 }
 

@@ -97,6 +97,7 @@ impl SimNode {
             linked: Default::default(),
             began_ms: Default::default(),
             driver: String::new(),
+            has_unified_memory: false,
         }
     }
 }

@@ -169,6 +169,7 @@ pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result
         linked: machine.linked_devices.into_iter().map(|group| (group.device_type, group.devices)).collect(),
         began_ms,
         driver: machine.driver,
+        has_unified_memory: machine.has_unified_memory,
     })
 }
 

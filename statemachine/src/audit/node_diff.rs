@@ -40,6 +40,7 @@ pub(super) fn compare(state: &State, id: NodeId, old: &Node, new: &Node, jobs_be
         class: _,
         cores_by_numa: _,
         mem_mib: _,
+        has_unified_memory: _,
         devices: _,
         linked: _,
         // The agent's configuration, and what changes with every restart.

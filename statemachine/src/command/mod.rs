@@ -596,6 +596,9 @@ pub struct RegisterNode {
     /// The version of the GPU driver; empty = not known.
     #[serde(with = "Extension::<221>")]
     pub driver: String,
+    /// The GPUs have no memory of their own, and take theirs from `mem_mib`.
+    #[serde(with = "Extension::<283>")]
+    pub has_unified_memory: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -308,6 +308,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 279, of: "JobOptions", name: "lone_task", level: 7 },
     Field { number: 280, of: "Consumption", name: "parts", level: 7 },
     Field { number: 281, of: "JobExtras", name: "partitions_in_use", level: 7 },
+    Field { number: 282, of: "Node", name: "has_unified_memory", level: 7 },
+    Field { number: 283, of: "RegisterNode", name: "has_unified_memory", level: 7 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -3,11 +3,14 @@
 //! What a job requests is exact. What it leaves open is a range, from the least with which it starts to the most that
 //! it takes. Every test of whether a job fits uses the least. `apply` accepts any amount in the range, and the planner
 //! chooses one with [`HostRange::share_of`].
+//!
+//! On a node with unified memory, the memory of a part includes that of its GPUs.
 
 use std::ops::RangeInclusive;
 
 use vocabulary::enforcement::{DEFAULT_MEMORY, NOT_LIMITED};
 
+use super::gpu_share::memory_of_share;
 use crate::record::{Alloc, Bounds, GpuHealth, GpuShare, MILLI_PER_GPU, Node, PerGpu, to_milli};
 use crate::spec::{HostResources, Shape};
 
@@ -27,6 +30,8 @@ pub struct NodeCapacity {
     /// The agent reported that a job without `--mem` may use more than was reserved for it. Every agent of this release
     /// does, but logs of earlier ones must replay: there the reservation could be a hard limit, and was never halved.
     pub is_default_memory_soft: bool,
+    /// As [`Node::has_unified_memory`].
+    pub has_unified_memory: bool,
 }
 
 /// The cores and memory that one part may have, for all its ranks.
@@ -82,6 +87,7 @@ impl NodeCapacity {
             mem_mib: node.mem_mib,
             gpu_mem_mib: node.gpus.iter().map(|gpu| gpu.mem_mib).max().unwrap_or(0),
             is_default_memory_soft: node.enforced.get(DEFAULT_MEMORY).is_some_and(|means| means == NOT_LIMITED),
+            has_unified_memory: node.has_unified_memory,
         }
     }
 
@@ -127,10 +133,19 @@ impl NodeCapacity {
         };
         let mem_mib = match (shape.mem_mib_per_rank, gpus) {
             (0, 0) => DEFAULT_MEM_MIB.saturating_mul(u64::from(ranks)),
+            (0, _) if self.has_unified_memory => allowed.mem_mib.nearest_to(DEFAULT_MEM_MIB),
             (0, _) => allowed.mem_mib.nearest_to(portion(self.mem_mib)),
             (each, _) => each.saturating_mul(u64::from(ranks)),
         };
-        (cores, mem_mib)
+        if !self.has_unified_memory {
+            return (cores, mem_mib);
+        }
+        // Nothing limits what a job allocates on a whole GPU, so it gets the GPU's full part of the node's memory.
+        let milli = self.milli_per_gpu(shape);
+        if milli == MILLI_PER_GPU {
+            return (cores, mem_mib.max(portion(self.mem_mib)));
+        }
+        (cores, mem_mib.saturating_add(memory_of_share(self.gpu_mem_mib, milli)))
     }
 
     /// The lower ends of the range, given the nominal amounts.
@@ -148,7 +163,8 @@ impl NodeCapacity {
             }
             _ => cores,
         };
-        let may_halve_memory = has_gpus && shape.mem_mib_per_rank == 0 && self.is_default_memory_soft;
+        let may_halve_memory =
+            has_gpus && shape.mem_mib_per_rank == 0 && self.is_default_memory_soft && !self.has_unified_memory;
         (cores, if may_halve_memory { mem_mib.div_ceil(2).max(allowed.mem_mib.least) } else { mem_mib })
     }
 

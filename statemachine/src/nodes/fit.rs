@@ -412,6 +412,7 @@ mod tests {
             fence_failed_wall_ms: None,
             last_outage: None,
             driver: String::new(),
+            has_unified_memory: false,
             missing_gpus: Vec::new(),
             history: Default::default(),
             devices: [("fpga".to_owned(), 0b1101), ("tpu".to_owned(), 1)].into_iter().collect(),
@@ -427,6 +428,27 @@ mod tests {
         assert_eq!(request_on(&node, &on_nodes(1).ranks(3).gpus(0)), (3, 3_072));
         let requested = Shape { cores_per_rank: 5, mem_mib_per_rank: 100, ..on_nodes(1).ranks(2).gpus(1) };
         assert_eq!(request_on(&node, &requested), (10, 200));
+    }
+
+    #[test]
+    fn unified_memory_is_charged_for_the_gpu_too() {
+        let node = Node { has_unified_memory: true, ..node(1, vec![20], 78_000) };
+        let share = |size, mem_mib_per_rank| {
+            let gpu_share = Some(ShareRequest { size, neighbours: Neighbours::Anyone });
+            let node_selector = Some(Box::new(Selector { gpu_share, ..Selector::default() }));
+            Shape { mem_mib_per_rank, node_selector, ..gpus(1) }
+        };
+        for (shape, mem_mib) in [
+            (gpus(0), DEFAULT_MEM_MIB),
+            (gpus(1), 78_000),
+            (Shape { mem_mib_per_rank: 100, ..gpus(1) }, 78_000),
+            (share(ShareSize::MemMib(8_000), 100), 8_100),
+            (share(ShareSize::Milli(500), 0), 40_000 + DEFAULT_MEM_MIB),
+        ] {
+            for host in [crate::spec::HostResources::Exact, crate::spec::HostResources::UpTo] {
+                assert_eq!(range_on(&node, &Shape { host, ..shape.clone() }).mem_mib, mem_mib..=mem_mib, "{shape:?}");
+            }
+        }
     }
 
     #[test]

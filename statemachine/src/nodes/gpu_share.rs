@@ -135,8 +135,13 @@ impl Part {
     /// The GPU memory that a share may use; 0 for whole GPUs.
     pub fn gpu_mem_limit_mib(&self, node: &Node) -> u64 {
         let gpu = self.gpu_order.first().and_then(|slot| node.gpus.get(usize::from(*slot)));
-        gpu.map_or(0, |gpu| (u64::from(gpu.mem_mib) * u64::from(self.share_milli())).div_ceil(MILLI_PER_GPU.into()))
+        gpu.map_or(0, |gpu| memory_of_share(gpu.mem_mib, self.share_milli().into()))
     }
+}
+
+/// The MiB in these thousandths of a GPU.
+pub(super) fn memory_of_share(gpu_mem_mib: u32, milli: u32) -> u64 {
+    (u64::from(gpu_mem_mib) * u64::from(milli)).div_ceil(MILLI_PER_GPU.into())
 }
 
 impl State {

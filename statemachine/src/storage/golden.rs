@@ -253,6 +253,8 @@ fn record_encodings_match_the_golden_file() {
     let (driver, missing_gpus) = ("570.1".into(), vec![missing]);
     let changed = Node { history, driver, missing_gpus, ..node(NodeAdmin::Ready, KillStrength::Weak) };
     golden.record("node.history", &versioned(changed));
+    let unified = Node { has_unified_memory: true, ..node(NodeAdmin::Ready, KillStrength::Weak) };
+    golden.record("node.has_unified_memory", &versioned(unified));
     let node_audit = NodeAuditBudget { charged_until_ms: 70_000, summaries_due_ms: Some(300) };
     golden.record("meta.node_audit", &Meta { level: 6, node_audit, ..meta() });
     golden.record("removed_machine", &RemovedMachine { name: "n1".into(), is_replica: true });
@@ -604,6 +606,13 @@ fn log_entry_encodings_match_the_golden_file() {
     });
     let with_driver = Entry { level: 6, clock_ms: 1, wall_ms: 2, salt: 3, cmds: with_driver.collect() };
     golden.bytes("register_node.driver", &codec::encode_entry(&with_driver));
+    let unified = commands().into_iter().filter_map(|mut body| {
+        let Command::RegisterNode(register) = &mut body else { return None };
+        register.has_unified_memory = true;
+        Some(Cmd { request: None, actor: "agent n".into(), body })
+    });
+    let unified = Entry { level: 7, clock_ms: 1, wall_ms: 2, salt: 3, cmds: unified.collect() };
+    golden.bytes("register_node.has_unified_memory", &codec::encode_entry(&unified));
     let budget = Entry { level: 3, clock_ms: 1, wall_ms: 2, salt: 3, cmds: accounting::budget_commands() };
     golden.bytes("set_tenant.budget", &codec::encode_entry(&budget));
     let rename = Entry { level: 3, clock_ms: 1, wall_ms: 2, salt: 3, cmds: updates::rename() };

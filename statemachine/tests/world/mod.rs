@@ -283,6 +283,7 @@ pub fn new_node(name: &str, seed: u8, gpus: u8) -> RegisterNode {
         linked: Default::default(),
         began_ms: Default::default(),
         driver: String::new(),
+        has_unified_memory: false,
     }
 }
 

@@ -175,6 +175,7 @@ impl Site {
             linked: Default::default(),
             began_ms: Default::default(),
             driver: String::new(),
+            has_unified_memory: false,
         }
     }
 

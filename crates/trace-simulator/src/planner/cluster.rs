@@ -384,5 +384,6 @@ fn registration(index: usize, machine: &Capacity) -> RegisterNode {
         linked: Default::default(),
         began_ms: Default::default(),
         driver: String::new(),
+        has_unified_memory: false,
     }
 }

@@ -595,6 +595,7 @@ impl World {
             devices: [(DEVICE.to_owned(), 0b11)].into(),
             linked_devices: vec![v1::DeviceGroup { device_type: DEVICE.to_owned(), devices: 0b11 }; agent % 2],
             driver: format!("570.{}", machine.boot / 2),
+            has_unified_memory: false,
         }
     }
 }

@@ -481,6 +481,7 @@ fn write_node(
         last_outage: old.as_ref().and_then(|old| old.value.last_outage),
         probation: old.as_ref().map(|old| old.value.probation).unwrap_or_default(),
         driver: known_driver.unwrap_or(&register.driver).clone(),
+        has_unified_memory: register.has_unified_memory,
         missing_gpus: missing_gpus.unwrap_or_default(),
         history: old.as_ref().map(|old| old.value.history.clone()).unwrap_or_default(),
         fence_status: if booted { fence_status.after_reboot() } else { fence_status },

@@ -73,6 +73,9 @@ pub struct Node {
     /// When the last call of the fence program ended, if it failed.
     #[serde(with = "Extension::<240>")]
     pub fence_failed_wall_ms: Option<i64>,
+    /// Its GPUs have no memory of their own, and take theirs from `mem_mib`.
+    #[serde(with = "Extension::<282>")]
+    pub has_unified_memory: bool,
 }
 
 /// A period without heartbeats, in cluster time.

@@ -185,6 +185,7 @@ pub(super) fn commands() -> Vec<Command> {
             linked: DeviceLinks::default(),
             began_ms: Default::default(),
             driver: String::new(),
+            has_unified_memory: false,
         })),
         Command::GpuHealth(GpuHealthChange {
             node: NodeId(1),

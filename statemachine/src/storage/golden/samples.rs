@@ -298,6 +298,7 @@ pub(super) fn node(admin: NodeAdmin, kill: KillStrength) -> Node {
         fence_failed_wall_ms: None,
         last_outage: None,
         driver: String::new(),
+        has_unified_memory: false,
         missing_gpus: Vec::new(),
         history: Default::default(),
         devices: Devices::default(),
