@@ -14,16 +14,29 @@ pub fn first(like: IpAddr) -> Option<IpAddr> {
     interfaces.iter().filter_map(reachable_address).find(|address| address.is_ipv4() == like.is_ipv4())
 }
 
+/// The name of the interface that has this address.
+pub fn name_of(address: IpAddr) -> Option<String> {
+    getifaddrs().ok()?.find(|interface| address_of(interface) == Some(address)).map(|it| it.interface_name)
+}
+
+/// Whether the address is neither loopback nor link-local.
+pub fn is_beyond_link(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => !v4.is_loopback() && !v4.is_link_local(),
+        IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),
+    }
+}
+
+fn address_of(interface: &InterfaceAddress) -> Option<IpAddr> {
+    let address = interface.address?;
+    address.as_sockaddr_in().map(|v4| v4.ip().into()).or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+}
+
 fn reachable_address(interface: &InterfaceAddress) -> Option<IpAddr> {
     if !interface.flags.contains(InterfaceFlags::IFF_UP) || interface.flags.contains(InterfaceFlags::IFF_LOOPBACK) {
         return None;
     }
-    let address = interface.address?;
-    match (address.as_sockaddr_in(), address.as_sockaddr_in6()) {
-        (Some(v4), _) if !v4.ip().is_link_local() => Some(v4.ip().into()),
-        (_, Some(v6)) if !v6.ip().is_unicast_link_local() => Some(v6.ip().into()),
-        _ => None,
-    }
+    address_of(interface).filter(|address| is_beyond_link(*address))
 }
 
 #[cfg(test)]

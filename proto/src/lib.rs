@@ -10,7 +10,7 @@ pub mod days;
 pub mod desired;
 pub mod devices;
 pub mod error;
-mod interfaces;
+pub mod interfaces;
 mod job;
 mod log_chunk;
 pub mod members;

@@ -29,12 +29,14 @@ pub(super) async fn check(node_addresses: &[String]) -> (Finding, Finding) {
         return (skipped(), skipped());
     }
     let name = host_name();
-    (own_name(&name, resolve(name.clone())), firewall(hosts).await)
+    (own_name(&name, resolve(name.clone()).first().copied()), firewall(hosts).await)
 }
 
 pub(super) fn own_name(name: &str, address: Option<IpAddr>) -> Finding {
     let problem = match address {
-        Some(address) if !address.is_loopback() => return Finding::ok(format!("{name} is {address}")),
+        Some(address) if proto::interfaces::is_beyond_link(address) => {
+            return Finding::ok(format!("{name} is {address}"));
+        }
         Some(address) => format!("{name} resolves to {address}"),
         None => format!("{name} does not resolve"),
     };
