@@ -13,6 +13,9 @@ const MAX_SMALL_PROCESS_MIB: u64 = 1_024;
 const FIRST_USER_UID: u32 = 1_000;
 /// The kernel shortens the name of a process to this many bytes.
 const MAX_NAME_BYTES: usize = 15;
+/// `nvidia-cuda-mps-server`, so shortened. It runs under the account of its last client, and outlives it. The driver
+/// lists its clients separately.
+const MPS_SERVER: &str = "nvidia-cuda-mps";
 
 /// The processes that may use a GPU beside jobs.
 #[derive(Clone, Debug, Default)]
@@ -66,7 +69,8 @@ impl IgnoredProcesses {
     fn includes(&self, process: Option<&Process>, memory_mib: Option<u64>, has_desktop: bool) -> bool {
         match self {
             Self::Small => {
-                let is_of_system = process.is_some_and(|process| process.uid < FIRST_USER_UID);
+                let is_of_system =
+                    process.is_some_and(|process| process.uid < FIRST_USER_UID || process.name == MPS_SERVER);
                 memory_mib.is_some_and(|mib| mib <= MAX_SMALL_PROCESS_MIB) && (has_desktop || is_of_system)
             }
             Self::Named(prefixes) => process.is_some_and(|process| {
@@ -87,6 +91,8 @@ mod tests {
         for (name, uid, memory_mib, has_desktop, by_rule, by_name) in [
             ("rustdesk", 1_000, Some(495), true, true, false),
             ("nv-hostengine", 0, Some(300), false, true, false),
+            ("nvidia-cuda-mps", 1_000, Some(30), false, true, false),
+            ("nvidia-cuda-mps", 1_000, Some(9_000), false, false, false),
             ("python", 1_000, Some(495), false, false, false),
             ("python", 1_000, Some(9_000), true, false, false),
             ("python", 0, None, true, false, false),
