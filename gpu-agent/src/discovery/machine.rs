@@ -102,6 +102,9 @@ pub struct Inventory {
     /// The multi-node NVLink domain of its GPUs, as `CLUSTER_UUID.CLIQUE_ID`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nvlink_domain: Option<String>,
+    /// The GPUs have no memory of their own, and use the host's.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unified_memory: bool,
 }
 
 /// A network card.

@@ -1,6 +1,7 @@
 //! A GPU's health counters, load and processes, as the driver reports them.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
 use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor};
@@ -56,6 +57,8 @@ pub struct Vitals {
     pub expected_nvlinks: u32,
     /// It is not part of the node's NVLink fabric.
     pub off_fabric: bool,
+    /// The fabric manager was restarted after the GPU had registered with it.
+    pub has_new_manager: bool,
     /// The recovery action that the driver requests.
     pub asks: Option<Remedy>,
     pub load: Load,
@@ -76,8 +79,8 @@ pub struct Reading {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Occupancy {
     pub gpu_uuid: String,
-    /// Memory in use beside the driver's reserve; `None` = it says nothing of jobs, since a desktop or the
-    /// kernel also uses it.
+    /// Memory in use beside the driver's reserve; `None` = it says nothing of jobs, since a desktop, Windows
+    /// or the kernel also uses it.
     pub used_mib: Option<u64>,
     /// Compute processes other than desktop programs, as numbered in the driver's PID namespace.
     pub pids: Vec<u32>,
@@ -101,6 +104,7 @@ pub(super) fn read(nvml: &Nvml, device: &Device<'_>, nvlinks: Option<u32>, load:
         nvlinks,
         expected_nvlinks: 0,
         off_fabric: false,
+        has_new_manager: false,
         asks: recovery(device).and_then(Recovery::remedy),
         load,
         power_mw: device.power_usage().ok(),
@@ -160,10 +164,11 @@ pub(super) fn is_numa_node(board: &Device<'_>) -> bool {
 }
 
 /// Reads what is on a GPU or a slice. `board`: the whole GPU.
-pub(super) fn occupancy(gpu_uuid: String, device: &Device<'_>, board: &Device<'_>) -> Occupancy {
+pub(super) fn occupancy(root: &Path, gpu_uuid: String, device: &Device<'_>, board: &Device<'_>) -> Occupancy {
     let graphics = device.running_graphics_processes().unwrap_or_default();
     let has_desktop = !graphics.is_empty() || board.is_display_active().unwrap_or(false);
-    let is_shared = has_desktop || is_numa_node(board);
+    // Under WSL2 the programs of Windows count as used memory, and are not listed.
+    let is_shared = has_desktop || is_numa_node(board) || root.join("dev/dxg").exists();
     let used_mib = device.memory_info().ok().filter(|_| !is_shared).map(|memory| memory.used >> 20);
     let is_desktop = |process: &ProcessInfo| {
         let is_large = matches!(process.used_gpu_memory, UsedGpuMemory::Used(bytes) if bytes > MAX_DESKTOP_BYTES);

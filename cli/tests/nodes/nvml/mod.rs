@@ -144,6 +144,78 @@ fn gpus_that_a_secure_node_cannot_isolate_take_no_job_until_an_operator_accepts_
     await_health(&cluster, &["OK"; 2]);
 }
 
+fn set_fabric(node: &Recording, gpu: u32, state: &str) {
+    node.set(format!("gpu{gpu}/fabric/state"), state);
+    node.set(format!("gpu{gpu}/fabric/status"), "Success");
+    node.set(format!("gpu{gpu}/fabric/clusterUuid"), "00000000-0000-0000-0000-000000000000");
+}
+
+#[test]
+fn a_gpu_takes_no_job_from_the_end_of_its_fabric_manager_until_it_registers_again() {
+    for has_switch in [true, false] {
+        let node = Recording::with_gpus(1);
+        set_fabric(&node, 0, "Completed");
+        node.set("sys/bus/pci/devices/0000:10:00.0/class", if has_switch { "0x068000" } else { "0x030200" });
+        assert_eq!(conditions(&node), [""; 0], "the processes are hidden");
+        node.set("proc/2/comm", "kthreadd\n");
+        assert_eq!(conditions(&node).is_empty(), !has_switch, "without a switch the manager may run elsewhere");
+
+        let backend = node.backend();
+        let monitor = GpuMonitor::default();
+        let is_out = || {
+            let readings = backend.vitals().unwrap();
+            monitor.observe(Ok(readings.clone()));
+            monitor.unavailable_reason(&readings[0].gpu_uuid).is_some_and(|why| why.starts_with(facts::NO_FABRIC))
+        };
+        node.set("proc/900/comm", "nv-fabricmanage\n");
+        assert!(!is_out());
+        node.set("proc/900/comm", "sleep\n");
+        assert!(is_out());
+        node.set("proc/901/comm", "nv-fabricmanage\n");
+        assert!(is_out(), "a restart is not enough");
+        set_fabric(&node, 0, "In Progress");
+        assert!(is_out());
+        set_fabric(&node, 0, "Completed");
+        assert!(!is_out());
+    }
+}
+
+#[test]
+fn mig_slices_need_no_fabric() {
+    let node = Recording::with_gpus(1);
+    node.cut(0, 2);
+    set_fabric(&node, 0, "In Progress");
+    let inventory = node.backend().inventory().unwrap();
+    assert!(inventory.gpus.len() == 2 && !inventory.joining, "{inventory:?}");
+    assert_eq!(conditions(&node), [""; 0]);
+}
+
+#[test]
+fn used_memory_says_nothing_of_jobs_under_wsl() {
+    let node = Recording::with_gpus(1);
+    let backend = node.backend();
+    assert!(backend.occupancy().unwrap()[0].used_mib.is_some());
+    node.set("dev/dxg", "");
+    assert_eq!(backend.occupancy().unwrap()[0].used_mib, None);
+}
+
+#[test]
+fn a_share_of_unified_memory_is_taken_from_the_nodes_memory() {
+    let node = Recording::with_gpus(1);
+    node.set("gpu0/fb_memory_usage/total", "N/A");
+    let cluster = start_agent(&node);
+    let registered = cluster.nodes().remove(0);
+    assert!(registered.mem_mib < registered.gpus[0].mem_mib.into(), "the system keeps some: {registered:?}");
+    let half = ["--gpus", "0.5", "--cores", "1", "--mem", "10M"];
+    let (first, finish) = cluster.submit_gated(&half, "true");
+    cluster.until_state(&first, "RUNNING");
+    let second = cluster.submit(&half, "true");
+    cluster.ares(&["run", "--cores", "1", "--mem", "10M", "--", "true"]).ok();
+    assert_eq!(cluster.json(&["show", &second])["state"], "PENDING");
+    finish();
+    cluster.ares(&["wait", &second]).ok();
+}
+
 #[test]
 fn a_gpu_that_never_responded_is_reported_and_registered_once_it_does() {
     let node = Recording::with_gpus(3);

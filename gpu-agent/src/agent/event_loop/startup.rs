@@ -367,8 +367,7 @@ impl Agent {
         };
         let has_private_dirs = enforced.separates_users && matches!(containment, Containment::PidNamespace { .. });
         if enforced.separates_users {
-            let lender =
-                MemoryLender::new(facts.mem_mib, enforced.limits_memory(), self.shims.clone(), attempts.clone());
+            let lender = MemoryLender::new(facts, enforced.limits_memory(), self.shims.clone(), attempts.clone());
             in_thread("memory", move || lender.run())?;
         }
         let setup = Setup {
@@ -632,8 +631,9 @@ impl NodeSetup {
     /// What the agent registers. `port`: where it serves logs.
     fn facts(&self, options: &Options, identity: &Identity, port: u16) -> v1::MachineFacts {
         let (host, hardware) = (advertised_host(options), &self.hardware);
-        // A simulated node's memory is made up, and no system runs in it.
-        let keeps_memory = self.enforced.separates_users && !hardware.simulated;
+        let has_unified_memory = hardware.survey.inventory.has_unified_memory;
+        // Exhausting unified memory can freeze the host. A simulated node's memory is made up, and no system runs in it.
+        let keeps_memory = (self.enforced.separates_users || has_unified_memory) && !hardware.simulated;
         v1::MachineFacts {
             name: self.name.clone(),
             address: environment::join(&host, u32::from(port)),
@@ -654,6 +654,7 @@ impl NodeSetup {
             devices: self.devices.facts(),
             linked_devices: self.devices.linked(),
             driver: hardware.survey.inventory.driver.clone().unwrap_or_default(),
+            has_unified_memory,
         }
     }
 

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use proto::v1::MachineFacts;
+
 use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::launch::shims::Shims;
 use crate::ipc::record::Group;
@@ -32,6 +34,8 @@ pub fn offered_mib(total_mib: u64) -> u64 {
 #[derive(Default)]
 struct Holder {
     reserved: u64,
+    /// What its GPU share takes of unified memory, beside `reserved`. No cgroup counts it.
+    for_gpu: u64,
     may_borrow: bool,
     /// Its use beyond the reservation.
     borrowed: u64,
@@ -51,6 +55,7 @@ struct Rank {
 
 pub struct MemoryLender {
     capacity: u64,
+    has_unified_memory: bool,
     has_cgroups: bool,
     shims: Shims,
     attempts: Attempts,
@@ -59,8 +64,15 @@ pub struct MemoryLender {
 }
 
 impl MemoryLender {
-    pub fn new(offered_mib: u64, has_cgroups: bool, shims: Shims, attempts: Attempts) -> Self {
-        Self { capacity: offered_mib << 20, has_cgroups, shims, attempts, holders: BTreeMap::new() }
+    pub fn new(node: &MachineFacts, has_cgroups: bool, shims: Shims, attempts: Attempts) -> Self {
+        Self {
+            capacity: node.mem_mib << 20,
+            has_unified_memory: node.has_unified_memory,
+            has_cgroups,
+            shims,
+            attempts,
+            holders: BTreeMap::new(),
+        }
     }
 
     pub fn run(mut self) {
@@ -69,7 +81,8 @@ impl MemoryLender {
             let began = Instant::now();
             self.measure();
             let least_pause = began.elapsed() * DUTY_CYCLE_DIVISOR as u32;
-            let spare = self.capacity.saturating_sub(self.holders.values().map(|holder| holder.reserved).sum());
+            let promised = self.holders.values().map(|holder| holder.reserved + holder.for_gpu).sum();
+            let spare = self.capacity.saturating_sub(promised);
             for token in choose_evictions(&self.holders, spare) {
                 tracing::info!(token, spare_mib = spare >> 20, "killing an attempt that uses memory beyond its share");
                 self.shims.evict_for_memory(token);
@@ -95,8 +108,15 @@ impl MemoryLender {
             if !self.holders.contains_key(&token)
                 && let Ok(record) = self.attempts.read_record(token)
             {
-                let reserved = record.grant.map_or(0, |grant| grant.mem_mib << 20);
-                self.holders.insert(token, Holder { reserved, may_borrow: record.borrows_memory, ..Holder::default() });
+                let granted = record.grant.map_or(0, |grant| grant.mem_mib << 20);
+                let for_gpu = match record.live.share {
+                    Some(share) if self.has_unified_memory => share.limit_mib << 20,
+                    _ => 0,
+                };
+                // Below feature level 7 the grant leaves out the share.
+                let reserved = granted.checked_sub(for_gpu).unwrap_or(granted);
+                let holder = Holder { reserved, for_gpu, may_borrow: record.borrows_memory, ..Holder::default() };
+                self.holders.insert(token, holder);
             }
             let Some(holder) = self.holders.get_mut(&token) else { continue };
             let mut known = std::mem::take(&mut holder.ranks);

@@ -208,7 +208,12 @@ impl GpuCondition {
 
     fn is_broken(&self) -> bool {
         let now = &self.vitals;
-        now.unreadable || now.off_fabric || now.asks.is_some() || self.nvlinks_down() > 0 || now.remap_pending
+        now.unreadable
+            || now.off_fabric
+            || now.has_new_manager
+            || now.asks.is_some()
+            || self.nvlinks_down() > 0
+            || now.remap_pending
     }
 
     fn why(&self, gpu: &str) -> Option<String> {
@@ -220,6 +225,9 @@ impl GpuCondition {
         if now.off_fabric {
             let then = "check nvidia-fabricmanager";
             return Some(format!("{NO_FABRIC}: it is not in the NVLink fabric; {then}"));
+        }
+        if now.has_new_manager {
+            return Some(format!("{NO_FABRIC}: the fabric manager was restarted; reset all GPUs, or reboot the node"));
         }
         if let Some(step) = now.asks {
             return Some(format!("{DRIVER_ASKS}: the driver requests a recovery action; {}", step.instruction(gpu)));

@@ -64,13 +64,14 @@ pub(super) fn is_unsupported(error: &NvmlError) -> bool {
 
 pub(super) fn read_board<R>(nvml: &Nvml, root: &Path, index: u32, read: Reader<R>) -> Result<Board<R>, NvmlError> {
     let board = nvml.device_by_index(index)?;
-    let (uuid, fabric) = (board.uuid()?, fabric::read(nvml, &board)?);
+    let uuid = board.uuid()?;
     let has_mig = match board.mig_mode() {
         Ok(mode) => Some(mode.current == MIG_ON),
         Err(error) if is_unsupported(&error) => None,
         // To guess "off" would make the GPU's slices vanish, and end their jobs.
         Err(error) => return Err(error),
     };
+    let fabric = fabric::read(nvml, &board, has_mig == Some(true))?;
     let whole = Handle {
         nvml,
         root,
@@ -126,6 +127,7 @@ pub(super) fn instance_of(nvml: &Nvml, slice: &Device<'_>) -> Result<Instance, N
 pub(super) struct Description {
     pub gpu: Gpu,
     pub nvlink_domain: Option<String>,
+    pub has_unified_memory: bool,
     pub notes: Vec<String>,
 }
 
@@ -150,12 +152,12 @@ impl Handle<'_> {
         self.board.cuda_compute_capability().map(|capability| format!("{}.{}", capability.major, capability.minor))
     }
 
-    /// The memory that a job can use.
-    fn memory_mib(&self) -> Result<u64, NvmlError> {
+    /// The memory that a job can use, and whether that is the host's.
+    fn memory(&self) -> Result<(u64, bool), NvmlError> {
         match self.device.memory_info() {
-            // An integrated GPU (GB10) uses the host's memory.
-            Err(error @ NvmlError::NotSupported) => host::memory_mib(self.root).map_err(|_| error),
-            memory => memory.map(|memory| memory.total.saturating_sub(memory.reserved) >> 20),
+            // An integrated GPU (GB10) has none of its own.
+            Err(error @ NvmlError::NotSupported) => Ok((host::memory_mib(self.root).map_err(|_| error)?, true)),
+            memory => memory.map(|memory| (memory.total.saturating_sub(memory.reserved) >> 20, false)),
         }
     }
 
@@ -163,7 +165,7 @@ impl Handle<'_> {
     pub fn describe(&self) -> Result<Description, NvmlError> {
         let mut fields = Fields { uuid: self.uuid, notes: Vec::new() };
         let name = fields.required("name", self.name())?.unwrap_or_default();
-        let memory_mib = fields.required("memory", self.memory_mib())?.unwrap_or(0);
+        let (memory_mib, has_unified_memory) = fields.required("memory", self.memory())?.unwrap_or_default();
         let minor = fields.required("minor number", self.board.minor_number())?;
         let compute_capability = fields.optional("compute capability", self.compute_capability()).unwrap_or_default();
         let bus_id = fields.optional("PCI address", self.bus_id()).flatten();
@@ -186,7 +188,7 @@ impl Handle<'_> {
             numa_node,
         };
         let nvlink_domain = if let Fabric::Registered { domain } = self.fabric { domain.clone() } else { None };
-        Ok(Description { gpu, nvlink_domain, notes: fields.notes })
+        Ok(Description { gpu, nvlink_domain, has_unified_memory, notes: fields.notes })
     }
 }
 

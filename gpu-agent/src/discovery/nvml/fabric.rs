@@ -1,12 +1,8 @@
 //! A GPU's membership in an NVSwitch fabric.
 
-use std::path::Path;
-
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper::{Device, Nvml};
 use uuid::Uuid;
-
-use crate::sys::kernel_text;
 
 /// `NVML_GPU_FABRIC_STATE_...`
 const NOT_STARTED: u8 = 1;
@@ -17,6 +13,8 @@ const COMPLETED: u8 = 3;
 pub(super) enum Fabric {
     /// The GPU has no fabric, or is older than Hopper.
     Unreported,
+    /// The GPU is in MIG mode. The driver then suspends its registration, and CUDA starts without one.
+    Unneeded,
     /// CUDA does not start yet, for this reason.
     Pending(&'static str),
     /// Registration completed with an error status.
@@ -42,7 +40,7 @@ pub(super) fn query(nvml: &Nvml, device: &Device<'_>) -> Result<FabricInfo, Nvml
     Ok(FabricInfo { state: info.state, status: info.status, cluster: info.clusterUuid, clique: info.cliqueId })
 }
 
-pub(super) fn read(nvml: &Nvml, device: &Device<'_>) -> Result<Fabric, NvmlError> {
+pub(super) fn read(nvml: &Nvml, device: &Device<'_>, has_mig: bool) -> Result<Fabric, NvmlError> {
     let info = match query(nvml, device) {
         Ok(info) => info,
         Err(error @ NvmlError::GpuLost) => return Err(error),
@@ -50,6 +48,7 @@ pub(super) fn read(nvml: &Nvml, device: &Device<'_>) -> Result<Fabric, NvmlError
     };
     let cluster = Uuid::from_bytes(info.cluster);
     Ok(match info.state {
+        NOT_STARTED | IN_PROGRESS | COMPLETED if has_mig => Fabric::Unneeded,
         NOT_STARTED => Fabric::Pending("it waits for the NVLink fabric: start nvidia-fabricmanager"),
         IN_PROGRESS => {
             Fabric::Pending("the NVLink fabric is being set up: check nvidia-fabricmanager if this persists")
@@ -59,13 +58,4 @@ pub(super) fn read(nvml: &Nvml, device: &Device<'_>) -> Result<Fabric, NvmlError
         COMPLETED => Fabric::Registered { domain: (!cluster.is_nil()).then(|| format!("{cluster}.{}", info.clique)) },
         _ => Fabric::Unreported,
     })
-}
-
-/// Whether the fabric manager runs. `None` = the host's processes are hidden, by a container or by `hidepid`.
-pub(super) fn is_manager_running(root: &Path) -> Option<bool> {
-    let is_named = |dir: &Path, name| kernel_text::read(dir.join("comm")).is_ok_and(|comm| comm.trim_end() == name);
-    let proc = root.join("proc");
-    let mut processes = std::fs::read_dir(&proc).ok()?.flatten();
-    // The kernel truncates names to 15 bytes.
-    is_named(&proc.join("2"), "kthreadd").then(|| processes.any(|entry| is_named(&entry.path(), "nv-fabricmanage")))
 }

@@ -8,6 +8,7 @@ mod devices;
 mod driver;
 mod events;
 mod fabric;
+mod fabric_manager;
 mod links;
 mod mig_caps;
 pub mod recording;
@@ -34,6 +35,7 @@ use super::{cuda_selftest, host, pci, xid};
 use devices::{Board, Handle, Instance, Reader};
 use driver::{Driver, Lane, NoDriver};
 use fabric::Fabric;
+use fabric_manager::{ManagerState, Registrations};
 use links::{Connections, LinkEnd};
 use recording::Answers;
 use slots::{SlotReading, SlotState, Slots};
@@ -53,6 +55,7 @@ pub struct NvmlBackend {
     heard: Arc<EventSink>,
     /// How many GPUs have a thread that listens for events; `None` until [`GpuBackend::listen`].
     listeners: Mutex<Option<u32>>,
+    registrations: Mutex<Registrations>,
 }
 
 /// Health events from the driver and from scans, and the notifier that wakes the agent.
@@ -203,7 +206,13 @@ impl NvmlBackend {
     /// Like [`Self::open`], with another build of the library and another timeout for its calls.
     pub fn with_library(root: &Path, library: &OsStr, timeout: Duration) -> NvmlBackend {
         let driver = Driver::new(library.to_owned(), root.to_owned(), timeout);
-        NvmlBackend { driver, root: root.to_owned(), heard: Arc::default(), listeners: Mutex::default() }
+        NvmlBackend {
+            driver,
+            root: root.to_owned(),
+            heard: Arc::default(),
+            listeners: Mutex::default(),
+            registrations: Mutex::default(),
+        }
     }
 
     /// How many GPUs the driver enumerates. If it does not say, the last answer stands.
@@ -297,6 +306,7 @@ impl GpuBackend for NvmlBackend {
         let driver = self.driver.call(Lane::System, "driver version", &nvml, Nvml::sys_driver_version);
         let driver = driver.map_err(|error| notes.push(error.to_string())).ok();
         let (mut gpus, mut domains, mut connected) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let has_unified_memory = found.iter().any(|gpu| gpu.value.0.has_unified_memory);
         for Found { slot, uuid, index, value: (description, connections) } in found {
             gpus.push(Gpu { slot, ..description.gpu });
             domains.extend(description.nvlink_domain);
@@ -308,7 +318,15 @@ impl GpuBackend for NvmlBackend {
         }
         // A node whose GPUs are in different partitions belongs to none.
         let nvlink_domain = domains.pop_first().filter(|_| domains.is_empty());
-        let inventory = Inventory { driver, gpus, notes, joining: slots.is_joining(), is_partial, nvlink_domain };
+        let inventory = Inventory {
+            driver,
+            gpus,
+            notes,
+            joining: slots.is_joining(),
+            is_partial,
+            nvlink_domain,
+            has_unified_memory,
+        };
 
         let indexes: BTreeSet<u32> = connected.iter().map(|gpu| gpu.index).collect();
         let pairs = self.driver.call(Lane::Pairs, "topology", &nvml, move |nvml| Ok(links::read_pairs(nvml, &indexes)));
@@ -319,7 +337,11 @@ impl GpuBackend for NvmlBackend {
         const CALL: &str = "condition of the GPUs";
         let expects_gpus = self.heard.health().slots.board_count().is_some();
         match self.driver.open(expects_gpus)? {
-            Ok(nvml) => Ok(readings(&self.root, &self.scan(&nvml, CALL, |gpu| Ok(Condition::read(gpu)))?)),
+            Ok(nvml) => {
+                let scan = self.scan(&nvml, CALL, |gpu| Ok(Condition::read(gpu)))?;
+                let mut registrations = self.registrations.lock().unwrap_or_else(PoisonError::into_inner);
+                Ok(readings(&self.root, &scan, &mut registrations))
+            }
             // The GPUs were recalled from an earlier agent, and must not be offered.
             Err(NoDriver { reason, .. }) if expects_gpus && !self.heard.is_closed.load(Ordering::Relaxed) => {
                 Err(BackendError::Call { call: CALL, reason })
@@ -329,8 +351,9 @@ impl GpuBackend for NvmlBackend {
     }
 
     fn occupancy(&self) -> Result<Vec<Occupancy>, BackendError> {
-        let scan =
-            self.scan_if_open("processes", |gpu| Ok(telemetry::occupancy(gpu.uuid.to_owned(), gpu.device, gpu.board)))?;
+        let scan = self.scan_if_open("processes", |gpu| {
+            Ok(telemetry::occupancy(gpu.root, gpu.uuid.to_owned(), gpu.device, gpu.board))
+        })?;
         Ok(scan.found.into_iter().map(|gpu| gpu.value).collect())
     }
 
@@ -432,31 +455,42 @@ impl Condition {
 }
 
 /// The condition of all GPUs, also of those that became unusable since the agent found them.
-fn readings(root: &Path, scan: &Scan<Condition>) -> Vec<Reading> {
+fn readings(root: &Path, scan: &Scan<Condition>, registrations: &mut Registrations) -> Vec<Reading> {
     let conditions = scan.found.iter().map(|gpu| &gpu.value);
     let linked: Vec<_> = conditions.filter_map(|gpu| Some((gpu.name.as_str(), gpu.links.as_deref()?))).collect();
     let has_switch = LazyCell::new(|| pci::has_nvswitch(root));
-    let has_manager = LazyCell::new(|| fabric::is_manager_running(root));
-    let there = scan.found.iter().map(|Found { slot, uuid, value: gpu, .. }| {
-        let off_fabric = match gpu.fabric {
-            Fabric::Failed => true,
+    let managers = LazyCell::new(|| fabric_manager::find_processes(root));
+    let mut readings = Vec::new();
+    for Found { slot, uuid, value: gpu, .. } in &scan.found {
+        let mut vitals = gpu.vitals;
+        match gpu.fabric {
+            Fabric::Failed => vitals.off_fabric = true,
+            Fabric::Registered { .. } => {
+                let manager = managers.as_deref().map(|running| registrations.observe(uuid, running, *has_switch));
+                vitals.off_fabric = manager == Some(ManagerState::Stopped);
+                vitals.has_new_manager = manager == Some(ManagerState::Restarted);
+            }
             // HGX boards before Hopper need the fabric manager too, but report no fabric state.
             Fabric::Unreported if gpu.name.contains("SXM") && *has_switch => {
                 // MIG disables the links, so they say nothing about a slice.
-                !has_manager.unwrap_or(gpu.is_slice || gpu.vitals.nvlinks != Some(0))
+                let has_no_links = !gpu.is_slice && vitals.nvlinks == Some(0);
+                vitals.off_fabric = managers.as_ref().map_or(has_no_links, Vec::is_empty);
             }
-            _ => false,
-        };
+            _ => {}
+        }
         // A slice whose name could not be read must not be compared with whole GPUs.
-        let expected_nvlinks = if gpu.is_slice { 0 } else { links::expected(&gpu.name, &linked) };
-        Reading { gpu_uuid: uuid.clone(), slot: *slot, vitals: Vitals { off_fabric, expected_nvlinks, ..gpu.vitals } }
-    });
-    let away = scan.slots.unusable().map(|(slot, uuid, read)| {
+        vitals.expected_nvlinks = if gpu.is_slice { 0 } else { links::expected(&gpu.name, &linked) };
+        readings.push(Reading { gpu_uuid: uuid.clone(), slot: *slot, vitals });
+    }
+    for (slot, uuid, read) in scan.slots.unusable() {
         let off_fabric = read == SlotReading::Joining;
+        if off_fabric {
+            registrations.forget(uuid);
+        }
         let vitals = Vitals { off_fabric, unreadable: !off_fabric, ..Vitals::default() };
-        Reading { gpu_uuid: uuid.to_owned(), slot, vitals }
-    });
-    there.chain(away).collect()
+        readings.push(Reading { gpu_uuid: uuid.to_owned(), slot, vitals });
+    }
+    readings
 }
 
 #[cfg(test)]
