@@ -94,7 +94,14 @@ const CAUSES: &[Cause] = &[
         ],
     },
     HOST_OUT_OF_MEMORY,
-    // These two are not secondary: the peer that could not be reached has done nothing wrong.
+    Cause {
+        code: "NVLINK_FABRIC",
+        advice: "the node's fabric manager may have stopped or restarted: an operator must start it and reset all GPUs, \
+                 or reboot. Until then, submit with --env NCCL_NVLS_ENABLE=0",
+        is_secondary: false,
+        patterns: &[&["Failed to bind NVLink SHARP"], &["transport/nvls.cc", "Cuda failure"]],
+    },
+    // These three are not secondary: the peer that could not be reached has done nothing wrong.
     Cause {
         code: "PEER_UNREACHABLE",
         advice: "a firewall may be in the way: nodes must accept all TCP ports from each other, which sudo ares doctor \
@@ -113,6 +120,12 @@ const CAUSES: &[Cause] = &[
         advice: "a node's name resolves to loopback in its /etc/hosts: set GLOO_SOCKET_IFNAME to its network interface",
         is_secondary: false,
         patterns: &[&["gloo", "Connection refused", "[127.0.1.1]"]],
+    },
+    Cause {
+        code: "PEER_ON_OTHER_NETWORK",
+        advice: "gloo uses an interface that does not lead to the other nodes: set GLOO_SOCKET_IFNAME to one that does",
+        is_secondary: false,
+        patterns: &[&["gloo", "Network is unreachable"]],
     },
     Cause {
         code: "NCCL_TIMEOUT",
@@ -179,11 +192,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_failure_of_nvlink_multicast_points_to_the_fabric() {
+        for (line, code) in [
+            ("Failed to bind NVLink SHARP (NVLS) Multicast memory of size 2097152 : CUDA error 401", "NVLINK_FABRIC"),
+            ("transport/nvls.cc:244 NCCL WARN Cuda failure 1 'invalid argument'", "NVLINK_FABRIC"),
+            ("transport/nvls.cc:244 NCCL WARN Cuda failure 2 'out of memory'", "CUDA_OUT_OF_MEMORY"),
+        ] {
+            assert_eq!(recognize(line).map(|cause| cause.code), Some(code), "{line}");
+        }
+    }
+
+    #[test]
     fn a_connection_that_was_never_made_differs_from_one_that_was_lost() {
         let gloo = "RuntimeError: Gloo connectFullMesh failed with [third_party/gloo/gloo/transport/tcp/pair.cc:152]";
         for (error, code) in [
             ("timed out connecting: SO_ERROR: No route to host, remote=[10.0.0.1]:17283$0", "PEER_UNREACHABLE"),
             ("Connect timeout [none]", "PEER_UNREACHABLE"),
+            ("connect: Network is unreachable, remote=[fe80::1]:4321", "PEER_ON_OTHER_NETWORK"),
             ("timed out connecting: SO_ERROR: Connection refused, remote=[127.0.1.1]:4321$0", "PEER_ON_LOOPBACK"),
             ("timed out connecting: SO_ERROR: Connection refused, remote=[10.0.0.1]:4321$0", "PEER_LOST"),
         ] {

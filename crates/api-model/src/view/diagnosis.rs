@@ -46,7 +46,7 @@ pub struct RankError {
     pub time: Option<Timestamp>,
     /// CUDA_OUT_OF_MEMORY, HOST_OUT_OF_MEMORY, NCCL_TIMEOUT, COLLECTIVE_TIMEOUT, MISSING_MODULE, DISK_FULL, PEER_LOST,
     /// PEER_UNREACHABLE, PEER_ON_LOOPBACK, SHARED_MEMORY_FULL, WRITE_FAILED, GPU_UUID_REJECTED, RANK_VARIABLES_UNSET,
-    /// GPU_MEMORY or STALLED;
+    /// PEER_ON_OTHER_NETWORK, NVLINK_FABRIC, GPU_MEMORY or STALLED;
     /// null for other errors.
     pub cause: Option<String>,
     pub summary: String,
