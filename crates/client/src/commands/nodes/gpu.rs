@@ -80,7 +80,10 @@ async fn change_service(
     match (is_out, GpuHealth::parse(&state.health)) {
         (true, _) => eprintln!("GPU {name} accepts no new jobs. Return it to service with ares gpu release {name}."),
         (false, GpuHealth::Ok | GpuHealth::Unknown("")) => eprintln!("GPU {name} is back in service."),
-        (false, health) => eprintln!("GPU {name} is still out of service: {health}: {}", state.reason),
+        (false, _) => eprintln!(
+            "GPU {name} is still out of service: {}",
+            super::health::with_reason(&state.health, &state.reason)
+        ),
     }
     if gpu.health != GpuHealth::Ok && gpu.reason != state.reason {
         let reason = gpu.reason.split("; ares gpu").next().unwrap_or_default();

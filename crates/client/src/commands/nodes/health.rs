@@ -21,6 +21,12 @@ pub struct Args {
     node: Option<String>,
 }
 
+/// A GPU's health with its reason, which may begin with the same code.
+pub(super) fn with_reason(health: &str, reason: &str) -> String {
+    let prefix = format!("{health}: ");
+    format!("{prefix}{}", reason.strip_prefix(&prefix).unwrap_or(reason))
+}
+
 pub fn run(args: &Args, global: &Global) -> Outcome {
     let client = client(global)?;
     let nodes = runtime()?.block_on(client.list_nodes(v1::ListNodesRequest::default()))?.nodes;
@@ -95,6 +101,12 @@ fn missing_gpus(node: &v1::Node) -> impl Iterator<Item = Row> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_code_is_not_repeated_in_its_reason() {
+        assert_eq!(with_reason("DIRTY", "DIRTY: 900 MiB"), "DIRTY: 900 MiB");
+        assert_eq!(with_reason("DRAIN_WHEN_IDLE", "SLOWED: heat"), "DRAIN_WHEN_IDLE: SLOWED: heat");
+    }
 
     #[test]
     fn only_unhealthy_nodes_and_gpus_are_listed() {

@@ -327,7 +327,7 @@ fn sickness(node: &v1::Node) -> Vec<String> {
     }
     let describe = |(health, reason, slots): (&str, &str, Vec<String>)| {
         let gpus = if slots.len() == 1 { "GPU" } else { "GPUs" };
-        format!("{gpus} {} {health}: {reason}", slots.join(", "))
+        format!("{gpus} {} {}", slots.join(", "), super::health::with_reason(health, reason))
     };
     faults.into_iter().map(describe).collect()
 }
