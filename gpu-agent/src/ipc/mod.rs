@@ -1,6 +1,7 @@
 //! How agent and shim communicate: records on disk, a shared control page, and a signal.
 
 pub mod activity;
+pub mod agent_tag;
 pub mod control_page;
 pub mod deadline_signal;
 pub mod record;

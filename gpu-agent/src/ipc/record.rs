@@ -15,6 +15,7 @@ use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_ki
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::agent_tag::AgentTag;
 use super::control_page::ControlPage;
 use crate::clock;
 pub use crate::shim::graceful_stop::SignalScope;
@@ -101,6 +102,8 @@ pub struct Spec {
     /// This machine's name.
     #[serde(default)]
     pub node: String,
+    #[serde(default)]
+    pub agent: Option<AgentTag>,
     /// Whether the rank's log starts with notices about what this node lacks. Set for one rank per node.
     #[serde(default)]
     pub tells: bool,
@@ -730,6 +733,7 @@ mod tests {
             mounted_work: Some("/w".into()),
             read_only_inputs: vec![InputMount { source: "/c".into(), path: "data".into() }],
             node: String::new(),
+            agent: Some(AgentTag(7)),
             tells: false,
             start_notice: String::new(),
             input: false,

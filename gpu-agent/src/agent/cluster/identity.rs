@@ -13,10 +13,10 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::agent::data_dir::copy_detection::{self, LockStamp};
+use crate::ipc::agent_tag::MACHINE_FILE as MACHINE;
 use crate::ipc::record::PROC;
 
 const LOCK: &str = "lock";
-const MACHINE: &str = "machine";
 const CLUSTER: &str = "cluster";
 const NAME: &str = "name";
 const REPLICAS: &str = "replicas";

@@ -79,6 +79,7 @@ use crate::agent::stalls::ActivityMonitor;
 use crate::agent::workers::Workers;
 use crate::agent::{Error, Options, settings};
 use crate::discovery::{BackendError, GpuBackend};
+use crate::ipc::agent_tag::AgentTag;
 use crate::ipc::record::Containment;
 use crate::job::temporary_dirs::TemporaryDirs;
 use crate::job::{ares_on_path, environment};
@@ -373,6 +374,7 @@ impl Agent {
         let setup = Setup {
             node_name: facts.name.clone(),
             host: facts.host.clone(),
+            agent: AgentTag::new(&self.identity.machine),
             client: self.client.clone(),
             cluster: options.cluster.clone(),
             ca: options.ca,

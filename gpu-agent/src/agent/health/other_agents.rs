@@ -1,8 +1,8 @@
 //! Finds GPUs that jobs of another agent on this machine still use. That agent may be gone, for example after its
 //! cluster was made anew, while its shims run on until their leases end. Such a GPU is not offered until then.
 //!
-//! A shim's command line names its directory and its GPUs: the kernel shows it to every user, and drops it with the
-//! process. Any user can choose a command line, so it counts only if the process runs Ares under a trusted uid: that
+//! A shim's command line names its directory, its GPUs and its agent: the kernel shows it to every user, and drops it with
+//! the process. Any user can choose a command line, so it counts only if the process runs Ares under a trusted uid: that
 //! of root, of this agent, or of the owner of its directory.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +19,7 @@ use rustix::process::geteuid;
 use tokio::sync::Notify;
 
 use crate::agent::data_dir::attempts::read_foreign_record;
+use crate::ipc::agent_tag::AgentTag;
 use crate::ipc::record::{PROC, uid_of};
 use crate::shim::PROCESS_NAME;
 use crate::sys::SELF_FD_DIR;
@@ -108,28 +109,40 @@ impl ForeignAttempt {
 }
 
 fn neighbours(proc: &Path, own: &Path, name: &str) -> Vec<ForeignAttempt> {
-    let mut found: BTreeMap<PathBuf, ForeignAttempt> = BTreeMap::new();
-    for Shim { pid, dir, gpus } in shims(proc, own, name).into_iter().filter(|shim| !shim.dir.starts_with(own)) {
+    let tag = AgentTag::read(own);
+    let mut found: BTreeMap<(PathBuf, Option<AgentTag>), ForeignAttempt> = BTreeMap::new();
+    for Shim { pid, dir, gpus, agent } in shims(proc, own, name).into_iter().filter(|shim| !shim.belongs_to(own, tag)) {
         let gpus = gpus.or_else(|| read_foreign_record(&dir).ok().map(|kept| kept.live.gpus));
         let neighbour = ForeignAttempt { dir: dir.clone(), shims: BTreeSet::new(), gpus };
-        found.entry(dir).or_insert(neighbour).shims.insert(pid);
+        found.entry((dir, agent)).or_insert(neighbour).shims.insert(pid);
     }
     found.into_values().collect()
 }
 
 /// Attempts of this agent whose shims are alive, whatever its directory `own` says of them, with their GPUs.
 pub fn alive_in(own: &Path, shim: &Path) -> BTreeMap<u64, Vec<String>> {
-    let all = shims(Path::new(PROC), own, &name_of(shim)).into_iter().filter(|shim| shim.dir.starts_with(own));
+    let tag = AgentTag::read(own);
+    let all = shims(Path::new(PROC), own, &name_of(shim)).into_iter().filter(|shim| shim.belongs_to(own, tag));
     let token = |shim: &Shim| shim.dir.file_name()?.to_str()?.parse().ok();
     all.filter_map(|shim| Some((token(&shim)?, shim.gpus.unwrap_or_default()))).collect()
 }
 
 /// A shim on this machine, parsed from its command line.
+#[derive(Debug, PartialEq, Eq)]
 struct Shim {
     pid: i32,
     /// The attempt's directory.
     dir: PathBuf,
     gpus: Option<Vec<String>>,
+    /// `None` for a shim of an earlier release.
+    agent: Option<AgentTag>,
+}
+
+impl Shim {
+    /// Whether the agent with this directory and tag started it. Without both tags, that directory must have the attempt.
+    fn belongs_to(&self, own: &Path, tag: Option<AgentTag>) -> bool {
+        self.dir.starts_with(own) && self.agent.zip(tag).map_or_else(|| self.dir.exists(), |(its, own)| its == own)
+    }
 }
 
 /// `name`: the process name of older shims.
@@ -144,8 +157,7 @@ fn shims(proc: &Path, own: &Path, name: &str) -> Vec<Shim> {
         if !is_trusted(uid_of(&process.path())?) || !runs_ares(&process.path()) {
             return None;
         }
-        let (dir, gpus) = attempt(&fs::read(process.path().join("cmdline")).ok()?)?;
-        Some(Shim { pid, dir, gpus })
+        parse_shim(pid, &fs::read(process.path().join("cmdline")).ok()?)
     };
     fs::read_dir(proc).into_iter().flatten().flatten().filter_map(shim).collect()
 }
@@ -178,12 +190,12 @@ fn name_of(shim: &Path) -> String {
 
 /// The attempt's directory as this shim knows it.
 pub fn attempt_of(shim: i32) -> Option<PathBuf> {
-    attempt(&fs::read(Path::new(PROC).join(format!("{shim}/cmdline"))).ok()?).map(|(dir, _)| dir)
+    parse_shim(shim, &fs::read(Path::new(PROC).join(format!("{shim}/cmdline"))).ok()?).map(|shim| shim.dir)
 }
 
-/// Reads the attempt's directory and GPUs from a shim's command line: `... shim [--awake] DIR [GPUS]`, or `--together
-/// LOCK DIR LOCK DIR ... [GPUS]`.
-fn attempt(line: &[u8]) -> Option<(PathBuf, Option<Vec<String>>)> {
+/// Reads a shim's command line: `... shim [--awake] DIR [LIST]`, or `--together LOCK DIR LOCK DIR ... [LIST]`. LIST is the
+/// [`last_argument`].
+fn parse_shim(pid: i32, line: &[u8]) -> Option<Shim> {
     let words: Vec<String> =
         line.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned()).collect();
     let words = words.strip_suffix(&[String::new()]).unwrap_or(&words);
@@ -192,18 +204,20 @@ fn attempt(line: &[u8]) -> Option<(PathBuf, Option<Vec<String>>)> {
     let attempt = Path::new(&words[rank]).parent()?;
     let is_one = attempt.parent()?.ends_with("attempts") && attempt.file_name()?.to_str()?.parse::<u64>().is_ok();
     // A rank's directory begins with a slash; it is the last argument of older shims, which name no GPUs.
-    let gpus = words.last().filter(|last| !last.starts_with('/'));
-    let gpus =
-        gpus.map(|list| list.split(',').filter(|gpu| !gpu.is_empty() && *gpu != NONE).map(str::to_owned).collect());
-    is_one.then(|| (attempt.to_owned(), gpus))
+    let list = words.last().filter(|last| !last.starts_with('/'));
+    let is_gpu = |item: &&str| !item.is_empty() && *item != NONE && !item.starts_with(AGENT_PREFIX);
+    let gpus = list.map(|list| list.split(',').filter(is_gpu).map(str::to_owned).collect());
+    let agent = list.and_then(|list| list.rsplit_once(AGENT_PREFIX)?.1.parse().ok()).map(AgentTag);
+    is_one.then(|| Shim { pid, dir: attempt.to_owned(), gpus, agent })
 }
 
-/// Stands for an empty list of GPUs.
+/// Stands for an empty list of GPUs in shims of earlier releases.
 const NONE: &str = "none";
+const AGENT_PREFIX: &str = "agent=";
 
-/// The last argument of a shim: its GPUs.
-pub fn gpus_argument(gpus: &[String]) -> String {
-    if gpus.is_empty() { NONE.to_owned() } else { gpus.join(",") }
+/// The last argument of a shim: its GPUs and its agent. They share one list, which agents of earlier releases can read.
+pub fn last_argument(agent: AgentTag, gpus: &[String]) -> String {
+    [gpus, &[format!("{AGENT_PREFIX}{}", agent.0)]].concat().join(",")
 }
 
 #[cfg(test)]
@@ -239,9 +253,26 @@ mod tests {
         assert!(found(&["GPU-c"]).is_empty() && found(&[]).is_empty());
     }
 
+    fn parse(line: &str) -> Option<Shim> {
+        parse_shim(1, format!("{line} ").replace(' ', "\0").as_bytes())
+    }
+
+    #[test]
+    fn a_shim_at_the_agents_path_is_its_own_only_with_its_tag() {
+        let own = tempfile::tempdir().unwrap();
+        let attempt = own.path().join("attempts/7");
+        let shim = |last: &str| parse(&format!("ares shim {}/0 {last}", attempt.display())).unwrap();
+        let is_own = |last: &str| shim(last).belongs_to(own.path(), Some(AgentTag(1)));
+        let of_other = last_argument(AgentTag(2), &["GPU-a".into()]);
+        assert_eq!(shim(&of_other).gpus, Some(vec!["GPU-a".into()]));
+        assert_eq!([&last_argument(AgentTag(1), &[]), &of_other, "GPU-a"].map(is_own), [true, false, false]);
+        fs::create_dir_all(&attempt).unwrap();
+        assert_eq!([&of_other, "GPU-a"].map(is_own), [false, true]);
+    }
+
     #[test]
     fn the_attempt_and_gpus_are_parsed_from_a_shims_command_line() {
-        let of = |line: &str| attempt(format!("{line} ").replace(' ', "\0").as_bytes());
+        let of = |line: &str| parse(line).map(|shim| (shim.dir, shim.gpus));
         let some = |gpus: &[&str]| {
             Some((PathBuf::from("/d/attempts/7"), Some(gpus.iter().map(|gpu| (*gpu).to_owned()).collect::<Vec<_>>())))
         };

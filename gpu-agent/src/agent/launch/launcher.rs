@@ -45,6 +45,7 @@ use crate::agent::port_guard::PortGuard;
 use crate::agent::recovery::foreign_namespace;
 use crate::agent::server::stdin;
 use crate::agent::stalls::stated::ProgressRule;
+use crate::ipc::agent_tag::AgentTag;
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, InputMount, Spec, User, Warning};
 use crate::job::self_contained::is_self_contained;
@@ -96,6 +97,7 @@ pub enum LauncherRequest {
 pub struct Setup {
     pub node_name: String,
     pub host: String,
+    pub agent: AgentTag,
     /// Knows the cluster's replicas, whose addresses are passed to jobs.
     pub client: Client,
     pub cluster: String,
@@ -420,7 +422,8 @@ impl Launcher {
         }
         let _ = self.events.send(Event::PortChosen { token, port });
         let attempt = SpawnedAttempt { token, port, first_rank: lease.first_rank };
-        self.arrivals.await_shims(attempt, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
+        self.arrivals
+            .await_shims(attempt, spawn(&self.setup.forker, orders, input, self.setup.agent, &lease.gpu_uuids));
         Ok(())
     }
 
@@ -553,6 +556,7 @@ impl Launcher {
             env: environment::for_rank(&machine, lease, body, local, known_port),
             cwd: if own_cwd { work.clone() } else { cwd },
             own_cwd,
+            agent: Some(self.setup.agent),
             user: user.cloned(),
             cpus,
             grace_ms,

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -404,11 +405,17 @@ impl Shims {
 fn holder_of(dir: &Path) -> Option<Pid> {
     let is_under_way = ControlPage::open(&dir.join(record::CONTROL)).is_ok_and(|control| control.phase() != Phase::New);
     let lock = dir.join(record::LOCK).canonicalize().ok().filter(|_| is_under_way && is_lock_held(dir))?;
+    let own = fs::metadata(&lock).ok()?;
+    // An agent in another container may have a lock with the same path. The path comes first, since a stat can hang.
+    let is_lock = |link: &Path| {
+        fs::read_link(link).is_ok_and(|path| path == lock)
+            && fs::metadata(link).is_ok_and(|file| file.dev() == own.dev() && file.ino() == own.ino())
+    };
     let holds = |pid: &i32| {
         let number = nix::unistd::Pid::from_raw(*pid);
         let mut open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         nix::unistd::getsid(Some(number)) == Ok(number)
-            && open.any(|file| fs::read_link(file.path()).is_ok_and(|path| path == lock))
+            && open.any(|file| is_lock(&file.path()))
             && attempt_of(*pid).is_some()
     };
     let all = processes::all(record::PROC).ok()?.into_iter().filter(holds);

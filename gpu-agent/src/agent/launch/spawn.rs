@@ -14,6 +14,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::zygote_client::Zygote;
 use crate::agent::health::other_agents;
+use crate::ipc::agent_tag::AgentTag;
 use crate::ipc::record::{Containment, Spec};
 use crate::shim::bootstrap::wait_until_ready;
 use crate::shim::shared_namespace::SHARED_NAMESPACE_FLAG;
@@ -68,9 +69,10 @@ pub fn spawn(
     forker: &Zygote,
     orders: Vec<Result<Prepared, Fault>>,
     mut input: Option<OwnedFd>,
+    agent: AgentTag,
     gpus: &[String],
 ) -> Vec<Result<Started, Fault>> {
-    let gpus = other_agents::gpus_argument(gpus);
+    let gpus = other_agents::last_argument(agent, gpus);
     let has_namespace = |order: &Prepared| matches!(order.spec.containment, Containment::PidNamespace { .. });
     if orders.len() > 1 && orders.iter().flatten().any(has_namespace) {
         return together(command(forker, input), orders, gpus);

@@ -67,7 +67,7 @@ impl<'a> Confinement<'a> {
             }
         }
         if !matches!(self.spec.containment, Containment::PidNamespace { .. }) {
-            process_marker::mark(&self.spec.env);
+            process_marker::mark(&self.spec.env, self.spec.agent);
         }
         if let Some(cpus) = &self.cpus {
             // Fails where it is not permitted, or the cpuset lacks these CPUs: the rank then runs unpinned.

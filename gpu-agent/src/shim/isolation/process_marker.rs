@@ -9,6 +9,7 @@ use job_runtime::variables::ATTEMPT_DIR;
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::remains::{Remains, kill_each};
+use crate::ipc::agent_tag::AgentTag;
 use crate::ipc::record::{self, is_gone};
 use crate::sys::processes;
 
@@ -23,18 +24,30 @@ fn mark_of(attempt: &str) -> u64 {
     MARK + u64::from(crc32fast::hash(attempt.as_bytes()))
 }
 
+/// The soft limit names the agent, since another agent's attempt may have the same path.
+fn mark_of_agent(agent: AgentTag) -> u64 {
+    MARK - 1 - u64::from(agent.0)
+}
+
 /// Marks the rank's process where no namespace holds its descendants: a daemon that clears its environment, and a
 /// process that leaves the control group, keep this limit.
-pub fn mark(env: &[(String, String)]) {
+pub fn mark(env: &[(String, String)], agent: Option<AgentTag>) {
     if let Some((_, attempt)) = env.iter().find(|(name, _)| name == ATTEMPT_DIR) {
-        let mark = Some(mark_of(attempt));
-        let _ = setrlimit(Resource::Rttime, Rlimit { current: mark, maximum: mark });
+        let _ = setrlimit(Resource::Rttime, limit_of(attempt, agent));
     }
 }
 
-fn is_marked(limits: &str, mark: u64) -> bool {
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max realtime timeout"));
-    line.and_then(|line| line.split_ascii_whitespace().nth(1)?.parse().ok()) == Some(mark)
+fn limit_of(attempt: &str, agent: Option<AgentTag>) -> Rlimit {
+    let mark = mark_of(attempt);
+    Rlimit { current: Some(agent.map_or(mark, mark_of_agent)), maximum: Some(mark) }
+}
+
+/// The agent and the attempt's mark in /proc/PID/limits.
+fn parse_marks(limits: &str) -> (Option<AgentTag>, Option<u64>) {
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max realtime timeout")).unwrap_or_default();
+    let limit = |index| line.split_ascii_whitespace().nth(index)?.parse::<u64>().ok();
+    let agent = limit(0).and_then(|soft| (MARK - 1).checked_sub(soft)?.try_into().ok()).map(AgentTag);
+    (agent, limit(1))
 }
 
 /// The result of inspecting one listed process.
@@ -51,6 +64,7 @@ enum ScanResult {
 /// One scan is not enough: a process can fork and exit before it is inspected. Scanning repeats until two consecutive
 /// scans find no new processes except unrelated ones. A single clean scan can miss a child whose PID wrapped around.
 pub(super) fn kill_marked(attempt: &Path) -> Result<(), Remains> {
+    let agent = attempt.ancestors().nth(2).and_then(AgentTag::read);
     let attempt = fs::read_to_string(attempt.join(record::PLACE)).unwrap_or_else(|_| attempt.display().to_string());
     let (wanted, mark) = (format!("{ATTEMPT_DIR}={attempt}"), mark_of(&attempt));
     let (mut known, mut killed, mut spared, mut clean_scans) = (BTreeSet::new(), None, None, 0);
@@ -58,7 +72,7 @@ pub(super) fn kill_marked(attempt: &Path) -> Result<(), Remains> {
         clean_scans += 1;
         let listed = processes::all(record::PROC).map_err(|_| Remains::Unknown)?;
         for pid in listed.into_iter().rev().filter(|pid| known.insert(*pid)) {
-            match look(pid, &wanted, mark).map_err(|_| Remains::Unknown)? {
+            match look(pid, &wanted, mark, agent).map_err(|_| Remains::Unknown)? {
                 ScanResult::Other => continue,
                 ScanResult::Ours => (killed, spared) = (Some(pid), spared.or(kill_each(&[pid]))),
                 ScanResult::Ended => {}
@@ -73,14 +87,17 @@ pub(super) fn kill_marked(attempt: &Path) -> Result<(), Remains> {
     spared.map(Remains::Spared).or(killed.map(Remains::Killed)).or(unsure).map_or(Ok(()), Err)
 }
 
-fn look(pid: i32, wanted: &str, mark: u64) -> io::Result<ScanResult> {
+fn look(pid: i32, wanted: &str, mark: u64, agent: Option<AgentTag>) -> io::Result<ScanResult> {
     let read = |name: &str| match fs::read(format!("/proc/{pid}/{name}")) {
         // An agent that may not read another user's processes did not start them.
         Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::PermissionDenied => Ok(Vec::new()),
         read => read,
     };
-    let is_ours = is_marked(&String::from_utf8_lossy(&read("limits")?), mark)
-        || read("environ")?.split(|byte| *byte == 0).any(|entry| entry == wanted.as_bytes());
+    let (its_agent, its_mark) = parse_marks(&String::from_utf8_lossy(&read("limits")?));
+    let is_foreign = its_agent.zip(agent).is_some_and(|(its, own)| its != own);
+    let is_ours = !is_foreign
+        && (its_mark == Some(mark)
+            || read("environ")?.split(|byte| *byte == 0).any(|entry| entry == wanted.as_bytes()));
     // Check liveness last: if the process exited meanwhile, the reads above prove nothing.
     Ok(match processes::stat(pid) {
         Ok(stat) if processes::has_ended(&stat) => ScanResult::Ended,
@@ -106,8 +123,13 @@ mod tests {
     }
 
     fn marked(attempt: &Path, script: &str) -> Command {
-        let (mut command, mark) = (Command::new("sh"), Some(mark_of(attempt.to_str().unwrap())));
-        let limit = move || Ok(setrlimit(Resource::Rttime, Rlimit { current: mark, maximum: mark })?);
+        marked_by(None, attempt, script)
+    }
+
+    fn marked_by(agent: Option<AgentTag>, attempt: &Path, script: &str) -> Command {
+        let mut command = Command::new("sh");
+        let marks = limit_of(attempt.to_str().unwrap(), agent);
+        let limit = move || Ok(setrlimit(Resource::Rttime, marks)?);
         // SAFETY: one system call.
         unsafe { command.args(["-c", script]).current_dir(attempt).pre_exec(limit) };
         command
@@ -121,6 +143,25 @@ mod tests {
         // The environment appears in /proc only after exec.
         assert!(soon(|| kill_marked(dir.path()) == Err(Remains::Killed(left.id() as i32))));
         assert!(!left.wait().unwrap().success());
+    }
+
+    #[test]
+    fn another_agents_attempt_with_the_same_path_is_spared() {
+        let dir = tempfile::tempdir().unwrap();
+        let attempt = dir.path().join("attempts/7");
+        fs::create_dir_all(&attempt).unwrap();
+        fs::write(dir.path().join(crate::ipc::agent_tag::MACHINE_FILE), hex::encode([1; 16])).unwrap();
+        let start = |machine| {
+            let mut command = marked_by(Some(AgentTag::new(&machine)), &attempt, "exec sleep 60");
+            command.env(ATTEMPT_DIR, &attempt).spawn().unwrap()
+        };
+        let mut own = start([1; 16]);
+        let mut other = start([2; 16]);
+        assert!(soon(|| kill_marked(&attempt).is_ok()));
+        assert!(!own.wait().unwrap().success());
+        assert_eq!(other.try_wait().unwrap(), None);
+        other.kill().unwrap();
+        other.wait().unwrap();
     }
 
     #[test]
