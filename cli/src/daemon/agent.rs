@@ -105,6 +105,9 @@ pub struct Args {
     /// also once a minute on an idle node
     #[arg(long, value_name = "DIR", default_value = site_checks::DIR)]
     check_dir: PathBuf,
+    /// How long all checks before a job, or after it, may take; beyond it, the node is out of service
+    #[arg(long, default_value = "20s", value_name = "TIME")]
+    check_timeout: String,
     /// Container runtime for jobs with --image; auto tries podman, then docker, then apptainer; steps allows only
     /// the containers of srun, and off allows none
     #[arg(long, value_name = "PROGRAM", default_value = "auto", value_parser = ["auto", "podman", "docker", "apptainer", "steps", "off"])]
@@ -149,6 +152,7 @@ struct ParsedOptions {
     keep_output: Duration,
     /// In MiB; 0 = all.
     output_limit: Option<u64>,
+    check_timeout: Duration,
     keep_images: Duration,
     /// In MiB.
     image_space: Option<u64>,
@@ -161,6 +165,7 @@ impl Args {
             labels: self.labels()?,
             keep_output: self.keep_output()?,
             output_limit: self.output_limit()?,
+            check_timeout: self.check_timeout()?,
             keep_images: self.keep_images()?,
             image_space: self.image_space()?,
         })
@@ -196,6 +201,14 @@ impl Args {
             Some("all") => Ok(Some(0)),
             size => size.map(|size| size_mib("--output-limit", size)).transpose(),
         }
+    }
+
+    fn check_timeout(&self) -> Result<Duration, Failure> {
+        let timeout = Duration::from_millis(duration_ms("--check-timeout", &self.check_timeout)?);
+        if !(Duration::from_secs(1)..=DAY).contains(&timeout) {
+            return Err(Failure::usage(format!("--check-timeout {} is not between 1s and 1d", self.check_timeout)));
+        }
+        Ok(timeout)
     }
 
     fn keep_images(&self) -> Result<Duration, Failure> {
@@ -256,6 +269,7 @@ impl Args {
             self.links().err(),
             self.keep_output().err(),
             self.output_limit().err(),
+            self.check_timeout().err(),
             self.keep_images().err(),
             self.image_space().err(),
             cluster_id(global).err(),
@@ -280,7 +294,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 
 /// Runs the agent. If it exits to apply new settings, also returns the path of the previous ones.
 fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Failure> {
-    let ParsedOptions { labels, keep_output, output_limit, keep_images, image_space } = args.values()?;
+    let ParsedOptions { labels, keep_output, output_limit, check_timeout, keep_images, image_space } = args.values()?;
     let containers = match args.containers.as_str() {
         "auto" => RuntimeChoice::Any,
         word => RuntimeKind::ALL
@@ -323,6 +337,7 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         keep_output,
         output_limit: output_limit.map(|mib| mib << 20),
         checks: args.check_dir,
+        check_timeout,
         containers,
         step_containers: args.containers != "off",
         defaults: NodeDefaults { env: args.env.into_iter().collect(), mounts: args.mounts },

@@ -218,6 +218,24 @@ fn a_failed_node_check_moves_the_job_to_another_node() {
 }
 
 #[test]
+fn a_job_waits_for_slow_checks_as_long_as_their_timeout_allows() {
+    let mut cluster = Cluster::start();
+    let checks = cluster.path("check.d");
+    let go = cluster.path("go");
+    write_check(&checks.join("before.d/slow"), &format!("until [ -e {go:?} ]; do sleep 0.1; done"));
+    let checks = checks.to_str().expect("UTF-8");
+    cluster.agent("hasty", &["--check-dir", checks, "--check-timeout", "1s"]);
+    let job = cluster.submit(&[], "true");
+    cluster.until("the check has timed out", |cluster| cluster.json(&["nodes"])[0]["state"] == "OUT");
+
+    cluster.agent("patient", &["--check-dir", checks, "--check-timeout", "10m"]);
+    // The start timeout does not run in this state.
+    cluster.until_state(&job, "PULLING");
+    std::fs::write(go, "").expect("written");
+    cluster.ares(&["wait", &job]).ok();
+}
+
+#[test]
 fn a_crash_uses_no_retry_if_the_post_job_check_fails() {
     let mut cluster = Cluster::start();
     let checks = cluster.path("check.d");

@@ -107,6 +107,8 @@ pub struct Options {
     pub exclusive: bool,
     /// Directory of the site's own checks.
     pub checks: PathBuf,
+    /// How long all checks before a job, or after it, may take.
+    pub check_timeout: Duration,
     /// Interval between polls of the GPUs' health.
     pub look_every: Duration,
     /// How long the driver has to free the memory of a job that ended.
@@ -157,6 +159,7 @@ impl Options {
             hangs_after: shims::DEFAULT_START_TIMEOUT,
             exclusive: false,
             checks: site_checks::DIR.into(),
+            check_timeout: site_checks::DEFAULT_TIMEOUT,
             look_every: gpu_monitor::POLL_INTERVAL,
             frees_within: prolog_epilog::DEFAULT_GPU_RELEASE_TIMEOUT,
             ignored_gpu_processes: IgnoredProcesses::default(),

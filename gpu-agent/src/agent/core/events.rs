@@ -50,6 +50,8 @@ pub enum Event {
     FromLeader(v1::LeaderMessage),
     Bodies(Vec<v1::JobBody>),
     BodiesFailed,
+    /// The attempt has waited long for site checks. They have their own timeout, so the leader's must not run.
+    SlowChecks(u64),
     Container {
         token: u64,
         container: Container,

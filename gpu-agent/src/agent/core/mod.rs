@@ -107,6 +107,8 @@ pub struct Core {
     bodies: BTreeMap<u64, v1::JobBody>,
     fetching: Vec<u64>,
     fetch_retry: Backoff,
+    /// Attempts with an [`Event::SlowChecks`] that the leader does not know yet.
+    slow_checks: Vec<u64>,
     reporting: Vec<(u64, ReportKind)>,
     /// The epoch in which `reporting` was sent.
     reporting_epoch: u64,
@@ -145,6 +147,7 @@ impl Core {
             bodies: BTreeMap::new(),
             fetching: Vec::new(),
             fetch_retry: Backoff::NOW,
+            slow_checks: Vec::new(),
             reporting: Vec::new(),
             reporting_epoch: 0,
             report_retry: Backoff::NOW,
@@ -395,6 +398,10 @@ impl Core {
                     part.update_container(container);
                 }
             }
+            Event::SlowChecks(token) => {
+                self.slow_checks.retain(|token| self.parts.contains_key(token));
+                self.slow_checks.push(token);
+            }
             Event::PortChosen { token, port } => {
                 if let Some(part) = self.parts.get_mut(&token) {
                     part.port = port;
@@ -593,6 +600,7 @@ impl Core {
                 self.epoch_is_stale();
             } else if let Some(part) = self.parts.get_mut(token) {
                 part.acknowledge(kind);
+                self.slow_checks.retain(|slow| slow != token);
             }
         }
     }
@@ -820,13 +828,20 @@ impl Core {
         self.parts.iter().filter(|(token, _)| !self.undecided.contains(token))
     }
 
+    /// Whether the leader has yet to suspend the attempt's start timeout, as it does for an image pull.
+    fn has_unreported_wait(&self, token: u64, part: &Part) -> bool {
+        self.slow_checks.contains(&token) && part.ranks.contains(&RankState::Launching)
+    }
+
     /// When the next report is due; `None` = one is in flight, or there is nothing to report.
     fn report_at(&self) -> Option<u64> {
         if !self.reporting.is_empty() {
             return None;
         }
         let earliest = self.report_retry.at;
-        let mut due = self.reportable().filter_map(|(_, part)| part.due_at());
+        let mut due = self
+            .reportable()
+            .filter_map(|(token, part)| if self.has_unreported_wait(*token, part) { Some(0) } else { part.due_at() });
         let first = due.next()?;
         Some(if first <= earliest { earliest } else { due.fold(first, u64::min).max(earliest) })
     }
@@ -835,7 +850,10 @@ impl Core {
         if now < self.report_retry.at || self.report_at().is_none_or(|at| now < at) {
             return;
         }
-        let due = |(token, part): (&u64, &Part)| part.due().into_iter().map(|kind| (*token, kind)).collect::<Vec<_>>();
+        let due = |(token, part): (&u64, &Part)| {
+            let kinds = if self.has_unreported_wait(*token, part) { vec![ReportKind::Fetching] } else { part.due() };
+            kinds.into_iter().map(|kind| (*token, kind)).collect::<Vec<_>>()
+        };
         self.reporting = self.reportable().flat_map(due).collect();
         self.reporting_epoch = self.epoch;
         let items = self.reporting.iter().map(|(token, kind)| self.parts[token].item(*token, kind, now)).collect();

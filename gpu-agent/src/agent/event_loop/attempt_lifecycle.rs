@@ -1,8 +1,9 @@
 //! Takes an attempt through preflight checks, prolog and gang rendezvous before it starts, and through the epilog after
 //! it ends.
 
+use std::pin::pin;
 use std::sync::mpsc as blocking;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Agent;
 use crate::agent::Error;
@@ -15,6 +16,9 @@ use crate::agent::launch::rendezvous;
 use crate::ipc::record::Outcome;
 use crate::job::environment;
 use crate::preflight::requirements::UnmetRequirement;
+
+/// A wait for site checks that is longer than this is reported, well before the cluster's start timeout.
+const SLOW_CHECKS_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// An attempt whose launch had to wait.
 pub struct DelayedLaunch {
@@ -46,12 +50,20 @@ impl Agent {
             let at = (self.core.node_id(), lease.token);
             let (turnover, sender) = (self.turnover.clone(), self.senders.held_up.clone());
             let (needs, client) = (self.needs.clone(), self.client.clone());
+            let events = self.senders.events.clone();
             self.lane.handle.spawn(async move {
                 let lacks = needs.refusal(&launch.body, (at, given), &client).await;
                 let refusal = match lacks {
                     Some(lack) => Some(Refusal::Lacks(lack)),
                     None if waits => {
-                        let admitted = turnover.run_prolog(&launch.lease, (&launch.body).into()).await;
+                        let mut prolog = pin!(turnover.run_prolog(&launch.lease, (&launch.body).into()));
+                        let admitted = match tokio::time::timeout(SLOW_CHECKS_THRESHOLD, &mut prolog).await {
+                            Ok(admitted) => admitted,
+                            Err(_) => {
+                                let _ = events.send(Event::SlowChecks(launch.lease.token));
+                                prolog.await
+                            }
+                        };
                         admitted.err().map(Refusal::Unready)
                     }
                     None => None,

@@ -4,6 +4,7 @@ pub(super) mod borrowed_memory;
 pub(super) mod dir_access;
 pub(super) mod driver_upgrade;
 pub mod facts;
+mod failed_checks;
 mod failure_streak;
 pub mod gpu_monitor;
 pub mod gpu_rescan;

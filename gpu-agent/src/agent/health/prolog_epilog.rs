@@ -17,9 +17,10 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::facts::{DIRTY, IN_USE};
+use super::failed_checks::{FailedCheck, FailedChecks};
 use super::failure_streak::FailureStreak;
 use super::gpu_users::IgnoredProcesses;
-use super::site_checks::{self, CheckContext, CheckPhase, Failure, JobDetails, SiteChecks};
+use super::site_checks::{CheckContext, CheckPhase, JobDetails, SiteChecks};
 use crate::agent::Options;
 use crate::agent::data_dir::attempts::Attempts;
 use crate::discovery::telemetry::Occupancy;
@@ -77,9 +78,8 @@ struct State {
     least_mib: BTreeMap<String, u64>,
     /// GPUs with leftover processes or memory, and a description.
     dirty: BTreeMap<String, String>,
-    failure: Option<Failure>,
-    /// The marker files of attempts whose epilog failed.
-    failed_after: Vec<PathBuf>,
+    /// While there is one, no attempt is admitted: its rerun could disturb the job.
+    failed: FailedChecks,
     /// GPUs that failed a test, and were not reported yet.
     faults: Vec<TestFailure>,
 }
@@ -99,6 +99,12 @@ pub struct PrologEpilog {
     changed: Arc<Notify>,
 }
 
+/// What a failed check blames, and why.
+enum Unfit {
+    Node(String),
+    Gpus(String),
+}
+
 /// Work under way; it ends when this is dropped.
 struct WorkGuard<'a>(&'a PrologEpilog, u64);
 
@@ -114,7 +120,7 @@ impl PrologEpilog {
     pub fn new(options: &Options, node: &str, backend: Arc<dyn GpuBackend>, attempts: Attempts) -> Self {
         Self {
             state: Arc::default(),
-            checks: SiteChecks::new(&options.checks, node),
+            checks: SiteChecks::new(&options.checks, node, options.check_timeout),
             changed: backend.health_signal(),
             backend,
             attempts,
@@ -136,6 +142,7 @@ impl PrologEpilog {
         let waits = needs_sample
             || self.checks.has_programs(CheckPhase::Before)
             || state.must_wait(lease)
+            || state.failed.oldest().is_some()
             || state.left_on(gpus).is_some();
         if !waits {
             state.leased.insert(token, gpus.clone());
@@ -172,7 +179,7 @@ impl PrologEpilog {
         };
         let _under_way = WorkGuard(self, lease.token);
         let about = CheckContext { job_id: lease.job_id, job, gpus, input: None };
-        self.check(CheckPhase::Before, about).await
+        self.check(CheckPhase::Before, about, None).await
     }
 
     /// Starts an attempt's epilog. Call it before the next attempt can start. `idle` lists the unused GPUs.
@@ -245,35 +252,67 @@ impl PrologEpilog {
         let (note, began) = (self.note(token), Instant::now());
         let input = File::open(&note).ok().map(Arc::new);
         let is_held = |note: &Arc<File>| matches!(note.try_lock(), Err(TryLockError::WouldBlock));
-        while input.as_ref().is_some_and(is_held) && began.elapsed() < site_checks::CHECKS_TIMEOUT {
+        while input.as_ref().is_some_and(is_held) && began.elapsed() < self.checks.timeout {
             tokio::time::sleep(GPU_POLL_INTERVAL).await;
         }
-        let has_passed = self.check(CheckPhase::After, CheckContext { input, ..about }).await.is_ok();
-        let mut state = self.lock();
-        if !has_passed && state.failure.is_some() {
-            state.failed_after.push(note);
-        } else {
-            drop(state);
-            let _ = fs::remove_file(note);
-        }
+        let _ = self.check(CheckPhase::After, CheckContext { input, ..about }, Some(note)).await;
     }
 
-    /// Runs the site's checks, and notes what failed. An error is for the job that waits.
-    async fn check(&self, when: CheckPhase, about: CheckContext) -> Result<(), String> {
-        let (checks, gpus) = (self.checks.clone(), about.gpus.clone());
-        let ran = tokio::task::spawn_blocking(move || checks.run(when, &about)).await;
-        let Ok(Err(failure)) = ran else { return Ok(()) };
-        tracing::error!(check = %failure.program.display(), "a node health check failed: {}", failure.why);
-        let why = failure.why.clone();
-        let mut state = self.lock();
-        if failure.is_of_gpus {
-            state.faults.extend(gpus.into_iter().map(|gpu| (gpu, why.clone())));
-        } else {
-            state.failure = Some(failure);
+    /// Runs the site's checks, and takes the node out of service if they fail. `marker` is removed once they no longer
+    /// do. An error is for the job that waits.
+    async fn check(&self, when: CheckPhase, about: CheckContext, marker: Option<PathBuf>) -> Result<(), String> {
+        let outcome = self.run_checks(when, &about).await;
+        if let Err(Unfit::Node(why)) = &outcome {
+            tracing::error!("a node health check failed: {why}");
+            self.lock().failed.add(FailedCheck { when, about, why: why.clone(), since: Instant::now(), marker });
+            self.changed.notify_one();
+        } else if let Some(marker) = marker {
+            let _ = fs::remove_file(marker);
         }
-        drop(state);
+        outcome.map_err(|(Unfit::Node(why) | Unfit::Gpus(why))| why)
+    }
+
+    /// Runs the site's checks, and quarantines the GPUs that they blame.
+    async fn run_checks(&self, when: CheckPhase, about: &CheckContext) -> Result<(), Unfit> {
+        let checks = self.checks.clone();
+        let context = about.clone();
+        let Ok(Err(failure)) = tokio::task::spawn_blocking(move || checks.run(when, &context)).await else {
+            self.lock().failed.note_pass(when, about);
+            return Ok(());
+        };
+        if !failure.is_of_gpus {
+            return Err(Unfit::Node(failure.why));
+        }
+        tracing::error!("a health check of GPUs failed: {}", failure.why);
+        self.lock().faults.extend(about.gpus.iter().map(|gpu| (gpu.clone(), failure.why.clone())));
         self.changed.notify_one();
-        Err(why)
+        Err(Unfit::Gpus(failure.why))
+    }
+
+    /// Reruns the failed checks, up to the first that still fails.
+    async fn rerun_failed_checks(&self) {
+        loop {
+            let Some(failed) = self.lock().failed.oldest().cloned() else { return };
+            let mut outcome = self.run_checks(failed.when, &failed.about).await;
+            let may_pass_without_job = self.lock().failed.may_pass_without_job(&failed, Instant::now());
+            if matches!(outcome, Err(Unfit::Node(_))) && may_pass_without_job {
+                outcome = self.run_checks(failed.when, &CheckContext::default()).await;
+            }
+            if let Err(Unfit::Node(why)) = outcome {
+                self.lock().failed.set_reason_of_oldest(why);
+                return self.changed.notify_one();
+            }
+            tracing::info!("the failed node health check passes again");
+            // The reruns have prepared for a job that does not come.
+            if failed.when == CheckPhase::Before && failed.about.has_job() {
+                let _ = self.check(CheckPhase::After, failed.about, None).await;
+            }
+            if let Some(marker) = failed.marker {
+                let _ = fs::remove_file(marker);
+            }
+            self.lock().failed.remove_oldest();
+            self.changed.notify_one();
+        }
     }
 
     /// Waits for these GPUs to be freed. Those that are not get no new jobs.
@@ -368,7 +407,7 @@ impl PrologEpilog {
             Ok(Err(why)) => tracing::info!(why, "the GPUs were not tested"),
             Err(_) => {}
         }
-        let _ = self.check(CheckPhase::Before, CheckContext::default()).await;
+        let _ = self.check(CheckPhase::Before, CheckContext::default(), None).await;
     }
 
     /// Rechecks these GPUs, failed site checks and an idle node for the life of the agent.
@@ -382,18 +421,13 @@ impl PrologEpilog {
             if !dirty.is_empty() {
                 let left = self.left(&dirty).await;
                 self.lock().dirty.retain(|gpu, _| left.contains_key(gpu) || !dirty.contains(gpu));
-            }
-            let (checks, known) = (self.checks.clone(), self.lock().failure.clone());
-            let failed = known.clone();
-            let again = move || {
-                checks.rescan();
-                failed.and_then(|failure| checks.rerun(&failure).err())
-            };
-            let Ok(failure) = tokio::task::spawn_blocking(again).await else { return };
-            self.replace(known.as_ref(), failure);
-            if known.is_some() || !dirty.is_empty() {
                 self.changed.notify_one();
             }
+            let checks = self.checks.clone();
+            if tokio::task::spawn_blocking(move || checks.rescan()).await.is_err() {
+                return;
+            }
+            self.rerun_failed_checks().await;
             if last_idle_check.elapsed() >= IDLE_CHECK_INTERVAL {
                 self.check_if_idle().await;
                 last_idle_check = Instant::now();
@@ -407,27 +441,13 @@ impl PrologEpilog {
         {
             let mut state = self.lock();
             let is_idle = state.jobs.is_empty() && state.leased.is_empty() && state.under_way.is_empty();
-            if !is_idle || state.failure.is_some() || !self.checks.has_programs(CheckPhase::Before) {
+            if !is_idle || state.failed.oldest().is_some() || !self.checks.has_programs(CheckPhase::Before) {
                 return;
             }
             state.under_way.insert(IDLE_CHECK, Work { job_id: 0, gpus: None });
         }
         let _under_way = WorkGuard(self, IDLE_CHECK);
-        let _ = self.check(CheckPhase::Before, CheckContext::default()).await;
-    }
-
-    /// Records the result of rerunning a failed check, unless another has failed since.
-    fn replace(&self, known: Option<&Failure>, failure: Option<Failure>) {
-        let mut state = self.lock();
-        if known.is_some() && state.failure.as_ref() == known {
-            state.failure = failure;
-            if state.failure.is_none() {
-                tracing::info!("the failed node health check passes again");
-                let notes = std::mem::take(&mut state.failed_after);
-                drop(state);
-                notes.into_iter().for_each(|note| _ = fs::remove_file(note));
-            }
-        }
+        let _ = self.check(CheckPhase::Before, CheckContext::default(), None).await;
     }
 
     /// Why this GPU gets no new job.
@@ -438,7 +458,7 @@ impl PrologEpilog {
     /// Why the node gets no new job.
     pub fn refusal(&self) -> Option<String> {
         let state = self.lock();
-        let why = &state.failure.as_ref()?.why;
+        let why = &state.failed.oldest()?.why;
         Some(format!(
             "{why}; it is repeated every {} s, and the node comes back by itself once it passes",
             RECHECK_INTERVAL.as_secs()
@@ -473,6 +493,9 @@ impl State {
 
     /// Begins the attempt's prolog, and returns the GPUs to check: those that no other job is using.
     fn admit(&mut self, lease: &DesiredLease) -> Result<Vec<String>, String> {
+        if let Some(failed) = self.failed.oldest() {
+            return Err(failed.why.clone());
+        }
         if let Some(left) = self.left_on(&lease.gpu_uuids) {
             return Err(left);
         }
@@ -652,6 +675,42 @@ mod tests {
         site.ends(1, 2, Some(true));
         site.settled().await;
         assert_eq!(site.turnover.take_faults(), [(site.gpus[2].clone(), "gpu (after.d): odd results".to_owned())]);
+    }
+
+    #[tokio::test]
+    async fn a_failed_check_is_rerun_for_its_job_and_cleaned_up_after() {
+        let site = Site::new();
+        let repaired = site.dir.path().join("repaired");
+        let cleaned = site.dir.path().join("cleaned");
+        site.check("before.d/scratch", &format!(r#"[ -z "$ARES_JOB_ID" ] || [ -e {repaired:?} ]"#));
+        site.check(
+            "after.d/scratch",
+            &format!("echo $ARES_JOB_ID $ARES_JOB_USER $CUDA_VISIBLE_DEVICES >> {cleaned:?}"),
+        );
+        assert!(site.turnover.run_prolog(&site.lease(7, 0), job_of("ann")).await.is_err());
+        site.turnover.rerun_failed_checks().await;
+        assert!(site.turnover.refusal().is_some() && !cleaned.exists());
+
+        std::fs::write(repaired, "").unwrap();
+        assert!(site.turnover.run_prolog(&site.lease(8, 1), job_of("bob")).await.is_err(), "the node is still out");
+        site.turnover.rerun_failed_checks().await;
+        assert_eq!(site.turnover.refusal(), None);
+        assert_eq!(std::fs::read_to_string(cleaned).unwrap(), format!("7 ann {}\n", site.gpus[0]));
+        assert_eq!(site.turnover.run_prolog(&site.lease(9, 1), job_of("bob")).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn each_failed_epilog_must_pass_for_its_own_job() {
+        let site = Site::new();
+        site.check("after.d/wipe", "exit 1");
+        site.ends(1, 0, None);
+        site.ends(2, 1, None);
+        site.settled().await;
+        for (script, is_out) in [("[ $ARES_JOB_ID != 1 ]", true), ("", false)] {
+            site.check("after.d/wipe", script);
+            site.turnover.rerun_failed_checks().await;
+            assert_eq!(site.turnover.refusal().is_some(), is_out, "{script}");
+        }
     }
 
     #[tokio::test]

@@ -29,8 +29,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 /// The default directory of site checks.
 pub const DIR: &str = "/etc/ares/check.d";
-/// The combined timeout of one phase's checks. The cluster allows a minute for a job to start.
-pub const CHECKS_TIMEOUT: Duration = Duration::from_secs(20);
+/// For all checks of one phase together.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
 const EXIT_GPU_FAULT: i32 = 10;
 /// Bytes of output searched for the last line, and characters of that line that are reported.
 const MAX_TAIL_BYTES: usize = 4_096;
@@ -68,7 +68,7 @@ impl From<&JobBody> for JobDetails {
     }
 }
 
-/// The job around which a check runs. A check that is run again, or on an idle node, has none.
+/// The job around which a check runs. A check of an idle node has none.
 #[derive(Clone, Debug, Default)]
 pub struct CheckContext {
     pub job_id: u64,
@@ -78,11 +78,15 @@ pub struct CheckContext {
     pub input: Option<Arc<fs::File>>,
 }
 
+impl CheckContext {
+    pub fn has_job(&self) -> bool {
+        self.job_id > 0
+    }
+}
+
 /// A check that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    pub when: CheckPhase,
-    pub program: PathBuf,
     pub why: String,
     /// The GPUs of the job are at fault, and not the node.
     pub is_of_gpus: bool,
@@ -93,13 +97,14 @@ pub struct Failure {
 pub struct SiteChecks {
     dir: PathBuf,
     node: String,
+    pub timeout: Duration,
     are_there: Arc<[AtomicBool; 2]>,
 }
 
 impl SiteChecks {
     /// Scans the directory once.
-    pub fn new(dir: &Path, node: &str) -> Self {
-        let checks = Self { dir: dir.to_owned(), node: node.to_owned(), are_there: Arc::default() };
+    pub fn new(dir: &Path, node: &str, timeout: Duration) -> Self {
+        let checks = Self { dir: dir.to_owned(), node: node.to_owned(), timeout, are_there: Arc::default() };
         checks.rescan();
         checks
     }
@@ -130,15 +135,8 @@ impl SiteChecks {
 
     /// Runs all programs, up to the first that fails. Blocks for as long as they take.
     pub fn run(&self, when: CheckPhase, about: &CheckContext) -> Result<(), Failure> {
-        let deadline = Instant::now() + CHECKS_TIMEOUT;
+        let deadline = Instant::now() + self.timeout;
         self.programs(when).iter().try_for_each(|program| self.run_one(when, program, about, deadline))
-    }
-
-    /// Reruns a failed check. One that has been removed counts as passed.
-    pub fn rerun(&self, failure: &Failure) -> Result<(), Failure> {
-        let is_there = self.programs(failure.when).contains(&failure.program);
-        let deadline = Instant::now() + CHECKS_TIMEOUT;
-        if is_there { self.run_one(failure.when, &failure.program, &CheckContext::default(), deadline) } else { Ok(()) }
     }
 
     fn run_one(
@@ -149,16 +147,11 @@ impl SiteChecks {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let name = program.file_name().unwrap_or_default().to_string_lossy();
-        let failure = |why: &str, is_of_gpus| Failure {
-            when,
-            program: program.to_owned(),
-            why: format!("{name} ({}.d): {why}", when.word()),
-            is_of_gpus,
-        };
+        let failure = |why: &str, is_of_gpus| Failure { why: format!("{name} ({}.d): {why}", when.word()), is_of_gpus };
         let (ended, line) =
             self.outcome(when, program, about, deadline).map_err(|error| failure(&error.to_string(), false))?;
         let Some(ended) = ended else {
-            return Err(failure(&format!("it timed out after {} s", CHECKS_TIMEOUT.as_secs()), false));
+            return Err(failure(&format!("it timed out after {} s", self.timeout.as_secs()), false));
         };
         let is_of_gpus = ended.code() == Some(EXIT_GPU_FAULT) && !about.gpus.is_empty();
         match ended.success() {
@@ -186,7 +179,7 @@ impl SiteChecks {
             .process_group(0);
         // The agent's own environment may hold the cluster's join token.
         command.env_clear().env("PATH", PATH).env("ARES_CHECK", when.word()).env("ARES_NODE", &self.node);
-        if about.job_id > 0 {
+        if about.has_job() {
             command.env("ARES_JOB_ID", about.job_id.to_string()).env("ARES_JOB_USER", &about.job.user);
             // JSON escapes what a variable cannot hold, and keeps the user's labels out of the variables' names.
             command.env("ARES_JOB_TENANT", &about.job.tenant);
@@ -275,7 +268,7 @@ mod tests {
     #[test]
     fn site_checks_run_in_name_order_until_the_first_failure() {
         let dir = tempfile::tempdir().unwrap();
-        let none = SiteChecks::new(dir.path(), "n1");
+        let none = SiteChecks::new(dir.path(), "n1", DEFAULT_TIMEOUT);
         assert!(!none.has_programs(CheckPhase::Before) && none.run(CheckPhase::Before, &about(&[])).is_ok());
         let log = dir.path().join("log");
         let say = format!(
@@ -288,24 +281,18 @@ mod tests {
         write(dir.path(), "before.d/30-never", 0o755, &say);
         write(dir.path(), "before.d/05-notes", 0o644, "exit 1");
         write(dir.path(), "before.d/05-copy~", 0o755, "exit 1");
-        let checks = SiteChecks::new(dir.path(), "n1");
+        let checks = SiteChecks::new(dir.path(), "n1", DEFAULT_TIMEOUT);
         assert!(checks.has_programs(CheckPhase::Before) && !checks.has_programs(CheckPhase::After));
         let failure = checks.run(CheckPhase::Before, &about(&["GPU-a", "GPU-b"])).unwrap_err();
         assert_eq!((failure.why.as_str(), failure.is_of_gpus), ("20-ib (before.d): port 3 is down", false));
         assert_eq!(fs::read_to_string(&log).unwrap(), r#"before n1 7 ann lab {"a":"\u0000"} GPU-a,GPU-b "#);
-
-        assert!(checks.rerun(&failure).is_err());
-        write(dir.path(), "before.d/20-ib", 0o755, "exit 0");
-        assert_eq!(checks.rerun(&failure), Ok(()));
-        fs::remove_file(dir.path().join("before.d/20-ib")).unwrap();
-        assert_eq!(checks.rerun(&failure), Ok(()));
     }
 
     #[test]
     fn exit_code_10_blames_only_the_jobs_gpus() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), "after.d/gpus", 0o755, "exit 10");
-        let checks = SiteChecks::new(dir.path(), "n1");
+        let checks = SiteChecks::new(dir.path(), "n1", DEFAULT_TIMEOUT);
         let blamed = |gpus: &[&str]| checks.run(CheckPhase::After, &about(gpus)).unwrap_err().is_of_gpus;
         assert_eq!((blamed(&["GPU-a"]), blamed(&[])), (true, false));
     }
@@ -320,12 +307,10 @@ mod tests {
             0o755,
             &format!("sleep 600 & echo $! > {}; echo waits; wait", pid.display()),
         );
-        let checks = SiteChecks::new(dir.path(), "n1");
-        let program = dir.path().join("after.d/hangs");
+        let checks = SiteChecks::new(dir.path(), "n1", Duration::from_millis(500));
         // On a busy machine the timeout may come before the check has started its child.
         wait_until("the check has started a child", || {
-            let soon = Instant::now() + Duration::from_millis(500);
-            let failure = checks.run_one(CheckPhase::After, &program, &CheckContext::default(), soon).unwrap_err();
+            let failure = checks.run(CheckPhase::After, &CheckContext::default()).unwrap_err();
             assert!(failure.why.contains("timed out after"), "{failure:?}");
             fs::metadata(&pid).is_ok_and(|file| file.len() > 0)
         });
