@@ -230,7 +230,7 @@ fn a_job_waits_for_slow_checks_as_long_as_their_timeout_allows() {
 
     cluster.agent("patient", &["--check-dir", checks, "--check-timeout", "10m"]);
     // The start timeout does not run in this state.
-    cluster.until_state(&job, "PULLING");
+    cluster.until("the wait is reported", |cluster| cluster.json(&["why", &job])["code"] == "PULLING");
     std::fs::write(go, "").expect("written");
     cluster.ares(&["wait", &job]).ok();
 }
