@@ -191,6 +191,10 @@ pub fn pull_status(state: &State, lease: &Lease, image: &str) -> Option<String> 
         pulled.push(image);
     }
     if pulled.is_empty() {
+        // Agents report a long wait for their checks like a pull.
+        if body.is_none_or(|body| body.container.image.is_empty()) {
+            return Some(format!("waiting for the health checks on {nodes}"));
+        }
         pulled.push("its image");
     }
     Some(format!("pulling {} on {nodes}", pulled.join(" and ")))
