@@ -113,7 +113,7 @@ impl MemoryLender {
                     Some(share) if self.has_unified_memory => share.limit_mib << 20,
                     _ => 0,
                 };
-                // Below feature level 7 the grant leaves out the share.
+                // The grant leaves out the share until the cluster has recorded that the memory is unified.
                 let reserved = granted.checked_sub(for_gpu).unwrap_or(granted);
                 let holder = Holder { reserved, for_gpu, may_borrow: record.borrows_memory, ..Holder::default() };
                 self.holders.insert(token, holder);

@@ -48,7 +48,7 @@ impl v1::agents_server::Agents for Api {
         let state = self.replica.state();
         let has_join_token = machine.has_join_token && state.key_of(&register.name) != MachineKey::NONE;
         // A lower level cannot store it, and the node must register all the same.
-        let has_unified_memory = register.has_unified_memory && state.meta.level >= 7;
+        let has_unified_memory = register.has_unified_memory && state.is_at_latest_level();
         let register = RegisterNode { key: machine.key, has_join_token, has_unified_memory, ..register };
         if has_other_name {
             duplicate_agents::check_own(&state, &register)?;
