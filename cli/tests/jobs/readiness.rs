@@ -62,6 +62,17 @@ print(os.environ[\"ARES_NODE\"], r.build_opener(r.ProxyHandler({})).open(sys.arg
 }
 
 #[test]
+fn why_tells_a_client_that_its_own_server_is_in_the_way() {
+    let cluster = Cluster::with_gpu_node();
+    let server = cluster.submit(&["--gpus", "6", "--ready", "/"], "exec python3 -m http.server --bind 127.0.0.1 $PORT");
+    let client = cluster.submit(&["--gpus", "4", &format!("--after=ready:{server}")], "true");
+    let other = cluster.submit(&["--gpus", "4"], "true");
+    cluster.until_reason(&client, "GPUS_BUSY");
+    let blames_server = |job: &str| cluster.ares(&["why", job]).ok().out.contains("its own server");
+    assert_eq!([blames_server(&client), blames_server(&other)], [true, false]);
+}
+
+#[test]
 fn why_reports_a_server_that_listens_on_the_wrong_port() {
     let cluster = Cluster::with_gpu_node();
     let listen = "exec python3 -c 'import socket, time

@@ -8,6 +8,7 @@ mod migration;
 mod under_ares;
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -174,6 +175,30 @@ fn a_job_with_several_partitions_reports_the_one_in_which_it_runs() {
     site.cluster.ares(&["partition", "set", "near", "--constraint", "nowhere"]).ok();
     assert_eq!(site.recorded(&job, "Partition"), "near");
     assert_eq!(site.out(&["sacct", "-nXP", "-r", "far", "-o", "JobID"]), "");
+}
+
+#[test]
+fn the_guides_trainer_reaches_its_rollout_server_on_another_node() {
+    let mut cluster = Cluster::with_gpu_node();
+    cluster.agent("second", &["--gpus", "sim:dgx1-v100"]);
+    cluster.until_ready(2);
+    let site = Site::on(cluster);
+    let guide = include_str!("../../../docs/guide/distributed-training.md");
+    let recipe = guide.split("```sh rollout-servers\n").nth(1).and_then(|rest| rest.split("```").next());
+    let describe = "echo $SLURMD_NODENAME $SLURM_GPUS_ON_NODE";
+    let serve = format!("#!/bin/sh\n{describe} >server; exec python3 -u -m http.server --bind 127.0.0.1 0 >port");
+    let train = format!(
+        "#!/bin/sh\n{describe} >trainer; until grep -qs port port; do sleep 0.1; done
+        python3 -c 'import sys, http.client as h; c = h.HTTPConnection(sys.argv[1], int(open(\"port\").read().split()[5]))
+c.request(\"GET\", \"/server\"); print(c.getresponse().read().decode(), end=\"\")' \"$1\" >>trainer"
+    );
+    for (name, text) in [("job.sh", recipe.expect("the recipe")), ("serve.sh", &serve), ("train.sh", &train)] {
+        fs::write(site.here.join(name), text).expect("a file");
+        fs::set_permissions(site.here.join(name), fs::Permissions::from_mode(0o755)).expect("it is ours");
+    }
+    site.run(&["sbatch", "--wait", "job.sh"]).ok();
+    let seen = read(&site.here, "trainer");
+    assert!(["gpus 8\nsecond 8\n", "second 8\ngpus 8\n"].contains(&seen.as_str()), "{seen}");
 }
 
 #[test]

@@ -147,6 +147,7 @@ pub fn why_after(
     let is_outranked = outranked.is_some();
     let waiting = PendingJob { state, silent_nodes, task, job, shape: &shape, forecast: &forecast };
     let mut assumes: Vec<String> = outranked.into_iter().map(|(note, _)| note).collect();
+    assumes.extend(own_server_note(job, &holders));
     assumes.extend(waiting.guarantee_note(&reason, expiry.as_ref()));
     assumes.extend(expiry.iter().flat_map(|expiry| expiry.notes(state)));
     assumes.extend(assumptions(state, (task, job), (&forecast, &earlier), &holders));
@@ -216,6 +217,15 @@ impl Why {
 }
 
 // ------------------------------------------------------------------------------------------------------- assumptions
+
+/// Waiting does not help such a job: it is skipped once its server has ended.
+fn own_server_note(job: &Job, holders: &[Holder]) -> Option<String> {
+    let server = job.spec.servers().find(|server| holders.iter().any(|holder| holder.job == *server))?;
+    Some(format!(
+        "job {server}, which holds resources that it needs, is its own server, and it cannot start after that has ended: \
+         if no other job is in the way, make one of them smaller, or run both as one job"
+    ))
+}
 
 fn assumptions(
     state: &State,
