@@ -122,7 +122,11 @@ pub const CODES: &[(&str, &str, &str)] = &[
         "wait, or recall it with ares requeue. If that cluster is permanently gone, run ares clusters write-off",
     ),
     (SOON, "it fits; the scheduler is about to start it or a job ahead of it", "nothing"),
-    (PULLING, "its nodes are pulling its image, which does not count towards the time limit", "wait"),
+    (
+        PULLING,
+        "its nodes are pulling its image or running slow health checks, which does not count towards the time limit",
+        "wait",
+    ),
 ];
 
 /// The code of a job that is about to start.
