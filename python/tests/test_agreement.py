@@ -74,7 +74,7 @@ def facts_of_page(page: str) -> Facts:
         {name: int(found[1]) for name, word in COUNTS.items() if (found := re.search(rf"(\d+) {word}", progress))},
         tuple(badges(part(r'aria-label="Tasks"(.*?)</table>'))),
         len(badges(part(r">Reruns</(?:dt|th)>(.*?)</(?:dd|td)>"))),
-        "held" in part(r'id="verdict"(.*?)</p>'),
+        ">HELD<" in page,
         tuple((node, efficiency.count("GPU #")) for node in re.findall(r"<bdi>(.*?)</bdi>", efficiency)),
     )
 
