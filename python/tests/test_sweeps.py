@@ -125,7 +125,7 @@ def test_the_table_has_arguments_and_values(cluster: Cluster) -> None:
         argparse.ArgumentParser().parse_args()
         print("train_loss=9\nno line break", end="")
         assert lr < 3
-        return {"loss": lr / 2, "eval": {"note": "x" * 10**5}, "weights": weights} if lr else None
+        return {"loss": lr / 2, "eval": {"note": "x" * 10**5}, "weights": weights, "hf_token": "t"} if lr else None
 
     with Executor(cluster) as pool:
         futures = pool.submit_each(train, [0, 2.0, 1.0, float("inf")], ["a", "b", "c\0", "d\udc80"], [b"w"] * 4)
@@ -150,7 +150,10 @@ def test_items_are_bounded_and_have_no_secrets() -> None:
 
     def train(trial: object, token: object, shared: object, other: object) -> None: ...
 
-    calls = [(Trial(n, f"k{n}", f"https://me:{n}@host"), {"a": n}, "same", list(range(100))) for n in range(2)]
+    calls = [
+        (Trial(n, f"k{n}", f"https://me:{n}{'x' * 99}@host/{'x' * 99}"), {"a": f"t{n}"}, "same", list(range(100)))
+        for n in range(2)
+    ]
     assert _items.describe_calls(train, calls) == [{"trial.seed": 0}, {"trial.seed": 1}]
     (wide,) = _items.describe_calls(abs, [({f"k{n}": n for n in range(1_000)},)])
     assert list(wide) == [f"k{n}" for n in range(40)]

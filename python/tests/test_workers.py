@@ -33,19 +33,22 @@ def make_logger(path: Path) -> Any:
     return log
 
 
-def test_each_worker_loads_once_and_results_come_in_order(cluster: Cluster, tmp_path: Path) -> None:
+def test_each_worker_loads_once_and_results_come_in_order(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SCALE", "5")
     log = make_logger(tmp_path / "log")
 
     def load(factor: int) -> None:
         global model
-        model = factor
+        model = factor * int(os.environ["SCALE"])
         log("load")
 
     def predict(a: int, b: int) -> tuple[int, str]:
         return a * model + b, os.getcwd()
 
     expected = [(n * 10 + 1, str(tmp_path)) for n in range(100)]
-    with Executor(cluster, max_workers=3, initializer=load, initargs=[10], gpus=1, directory=tmp_path) as pool:
+    with Executor(cluster, max_workers=3, initializer=load, initargs=[2], gpus=1, directory=tmp_path) as pool:
         assert list(pool.map(predict, iter(range(100)), [1] * 100, timeout=SOON)) == expected
         assert list(pool.map(predict, [], [])) == []
     assert read_log(tmp_path / "log") == ["load"] * 3

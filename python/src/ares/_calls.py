@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import array
-import binascii
 import io
 import os
 import pickle
@@ -85,10 +84,10 @@ class Packer:
         """`room` is the most bytes of a script."""
         self._calls = calls
         self._python = python
-        self._shared = (*_script.pickler_sources(), _paths(fields.get("upload")), calls.function)
+        self._shared = (*_script.pack_pickler(), _paths(fields.get("upload")), calls.function)
         self._fields = fields
         # Three bytes become four characters.
-        self._most_packed = (room - len(self._make_script(None).encode())) * 3 // 4
+        self._most_packed = (room - len(self._make_script(b"").encode())) * 3 // 4
 
     def changes_directory(self, is_uploaded: bool) -> bool:
         """Whether the runner goes to `directory` itself: a job with an upload or persistent files starts in its own."""
@@ -96,10 +95,9 @@ class Packer:
             return False
         return is_uploaded or self._calls.run is run_worker
 
-    def _make_script(self, packed: bytes | None) -> str:
-        directory = self._fields["directory"] if self.changes_directory(is_uploaded=packed is None) else "."
-        text = None if packed is None else binascii.b2a_base64(packed, newline=False).decode()
-        return _script.make_script(self._python, self._calls.run, text, directory)
+    def _make_script(self, packed: bytes) -> str:
+        directory = self._fields["directory"] if self.changes_directory(is_uploaded=not packed) else "."
+        return _script.make_script(self._python, self._calls.run, packed, directory)
 
     def pack_scripts(self, places: Mapping[int, int]) -> list[Batch] | None:
         """As few jobs as hold the tasks in their scripts. None if one task is too large for that."""
@@ -128,7 +126,7 @@ class Packer:
         size = self.upload_bytes(places)
         if len(places) > 1 and size > most_bytes:
             return [batch for half in _halves(places) for batch in self.pack_uploads(half, most_bytes)]
-        return [Batch(places, self._make_script(None), self._pieces(places), size)]
+        return [Batch(places, self._make_script(b""), self._pieces(places), size)]
 
     def upload_bytes(self, places: Mapping[int, int]) -> int:
         return len(self._header(places)) + sum(self._calls.sizes[place] for place in places.values())

@@ -1,9 +1,11 @@
 """Turns an argument or a returned value into cells of a sweep's table.
 
-This text travels in each job, with that of the runner.
+This module travels in jobs, with the runner.
 """
 
 from __future__ import annotations
+
+from ._secrets import is_secret
 
 MAX_CELLS = 40
 MAX_CELL_CHARS = 80
@@ -13,7 +15,7 @@ MAX_LISTED = 8
 
 
 def cells_of(name: str, value: object, depth: int = 0) -> dict[str, bool | int | float | str]:
-    """Numbers and short texts. Other objects have no cell: their `repr` may be slow, huge or secret."""
+    """Numbers, and texts other than secrets. The `repr` of other objects may be slow, huge or secret."""
     if getattr(value, "ndim", None) == 0 and hasattr(value, "item"):
         # A number of NumPy or PyTorch.
         value = value.item()
@@ -24,7 +26,7 @@ def cells_of(name: str, value: object, depth: int = 0) -> dict[str, bool | int |
     if isinstance(value, float):
         return {name: float(value)}
     if isinstance(value, str) or hasattr(value, "__fspath__"):
-        return {name: _shorten(str(value))}
+        return {} if any(is_secret(part, str(value)) for part in name.split(".")) else {name: _shorten(str(value))}
     cells: dict[str, bool | int | float | str] = {}
     if depth < MAX_DEPTH:
         for key, member in _members_of(value):

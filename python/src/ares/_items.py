@@ -9,13 +9,12 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 
 from ._cells import MAX_CELLS, cells_of, has_named_members
-from ._needed_variables import is_secret
 
 Item = dict[str, bool | int | float | str]
 
 
 def describe_calls(function: Callable[..., object], calls: Sequence[Sequence[object]]) -> list[Item]:
-    """Items are shown like a command, so they omit secrets, and text that all calls share, as they would a token."""
+    """Items are shown like a command, so they omit text that all calls share, as they would share a token."""
     names = _parameter_names(function)
     items = [_describe_call(names, args) for args in calls]
     texts = {name: it for item in items[:1] for name, it in item.items() if isinstance(it, str)}
@@ -43,10 +42,8 @@ def _describe_call(names: Sequence[str], args: Sequence[object]) -> Item:
     item: Item = {}
     for nth, value in enumerate(args[:MAX_CELLS]):
         name = names[nth] if nth < len(names) else f"arg{nth}"
-        if is_secret(name, ""):
-            continue
         # An object's attributes can run any code, and a table is no reason to fail a call.
         with contextlib.suppress(Exception):
             item |= cells_of("" if len(args) == 1 and has_named_members(value) else name, value)
-    kept = [(name, it) for name, it in item.items() if not is_secret(name.replace(".", "_"), str(it))]
-    return {name: it if isinstance(it, str) or math.isfinite(it) else str(it) for name, it in kept[:MAX_CELLS]}
+    kept = list(item.items())[:MAX_CELLS]
+    return {name: it if isinstance(it, str) or math.isfinite(it) else str(it) for name, it in kept}

@@ -25,7 +25,7 @@ NO_VALUE = -1
 
 def journal_path(job: Mapping[str, Any]) -> str | None:
     """Among the files of a worker or of their array. None for other jobs. `job` is what `Job.show` returns."""
-    if LABEL not in job["labels"]:
+    if LABEL not in (job["labels"] or {}):
         return None
     return posixpath.normpath(posixpath.join(job["upload_directory"] or "", job["persist"] or "", JOURNAL))
 

@@ -46,6 +46,7 @@ class Work:
     items: Sequence[_items.Item] = ()
     # What the jobs of warm workers have in addition. Empty for other tasks.
     worker_fields: Mapping[str, Any] = field(default_factory=dict)
+    initializer: Callable[..., object] | None = None
 
 
 class Launcher:
@@ -77,7 +78,8 @@ class Launcher:
         fields = _umask.added(
             {"name": _name_of(work.function), "command": ["call.py"], **self.fields, **work.worker_fields}
         )
-        needed = {} if self._exports_none else _needed_variables.select(_code.variables_read(work.function), fields)
+        read = _code.variables_read(work.function) | _code.variables_read(work.initializer)
+        needed = {} if self._exports_none else _needed_variables.select(read, fields)
         fields = _environment.with_exported(fields, needed)
         if not work.is_array:
             fields.pop("array_limit", None)

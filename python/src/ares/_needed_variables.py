@@ -11,6 +11,7 @@ from typing import Any
 from . import _environment
 from ._environment import RANK_VARIABLES
 from ._scripts import Scripts, read_by_shell
+from ._secrets import is_secret
 
 # The node or Ares has the right value for these, or they belong to the caller's session.
 PROVIDED = re.compile(
@@ -21,11 +22,6 @@ PROVIDED = re.compile(
 )
 # No script names these, and without them a job still runs, but perhaps over TCP.
 FABRIC_SETTING = re.compile("(NCCL|FI|UCX)_(?!(.*_)?(VERSION|HOME|ROOT|DIR)$).*")
-SECRET_NAME = re.compile(
-    ".*(SECRET|PASSW|PASSPHRASE|CREDENTIAL|CONNECTION_STRING).*|.*TOKEN"
-    "|(.*_)?(TOKEN|KEYS?|APIKEY|PASS|PWD|PAT|AUTH|CREDS|COOKIE|DSN|WEBHOOK)(_.*)?",
-    re.IGNORECASE,
-)
 # With these, a job chooses or makes its own environment.
 MANAGERS = ("uv", "pixi", "poetry", "conda", "micromamba", "venv", "virtualenv")
 
@@ -76,11 +72,6 @@ def select(read: Collection[str], submission: Mapping[str, Any]) -> dict[str, st
 def _needs_consent(name: str, submission: Mapping[str, Any]) -> bool:
     may_leave = any(map(submission.get, ("anywhere", "clusters", "region")))
     return may_leave or is_secret(name, os.environ.get(name, ""))
-
-
-def is_secret(name: str, value: str) -> bool:
-    has_login = "@" in value.partition("://")[2]
-    return has_login or bool(SECRET_NAME.fullmatch(name))
 
 
 def _of_single_rank(scripts: Scripts) -> dict[str, str]:

@@ -1,6 +1,6 @@
 """Makes the calls of one task on its machine, and leaves their results in a file.
 
-This text travels in each job, so it imports nothing but Python's own modules. Imports are most of a short task's
+This module travels in each job, so it imports nothing but Python's own modules. Imports are most of a short task's
 time, and cloudpickle's take several times as long as the interpreter's start. So each waits until it is needed.
 """
 
@@ -8,12 +8,11 @@ from __future__ import annotations
 
 # The package `pickle` would import `re`.
 import _pickle
-import binascii
 import io
+import marshal
 import os
 import sys
 import types
-import zlib
 
 from ._cells import cells_of, has_named_members
 
@@ -43,13 +42,13 @@ def read_frame(file: IO[bytes]) -> bytes:
 class Pickles:
     """Reads and writes pickles, if possible without cloudpickle.
 
-    `source` is that of the caller's cloudpickle, and `builders` that of its few functions which rebuild a function.
+    `source` is that of the caller's cloudpickle, and `builders` the bytecode of its part that rebuilds functions.
     """
 
-    def __init__(self, source: str, builders: str) -> None:
+    def __init__(self, source: str, builders: bytes) -> None:
         self._source = source
         self._builders: dict[str, Any] = {"sys": sys, "types": types}
-        exec(builders, self._builders)
+        exec(marshal.loads(builders), self._builders)
         find_builder = self._find_builder
 
         class Unpickler(_pickle.Unpickler):
@@ -117,12 +116,13 @@ class Pickles:
 class Task:
     """What the job has brought for this task. Its calls are `count` frames."""
 
-    def __init__(self, packed: str | None, directory: str) -> None:
+    def __init__(self, inline: bytes, directory: str) -> None:
+        """Without `inline`, the calls are in the upload."""
         work = os.path.join(os.environ["ARES_ATTEMPT_DIR"], "work")
         self.start = os.getcwd()
         # A container shows that directory only as the one in which it starts.
         self.work = work if os.path.isdir(work) else self.start
-        self._inline = packed and zlib.decompress(binascii.a2b_base64(packed))
+        self._inline = inline
         self._offset = 0
         with self.open_calls() as file:
             source, builders, paths, self.function, extents = _pickle.loads(read_frame(file))
@@ -139,17 +139,6 @@ class Task:
         file: IO[bytes] = io.BytesIO(self._inline) if self._inline else open(f"{self.work}/{CALLS}", "rb")  # noqa: SIM115
         file.seek(self._offset)
         return file
-
-
-def main(run: Callable[[Task], object], version: str, prefix: str, packed: str | None, directory: str = ".") -> None:
-    own = "{}.{}".format(*sys.version_info)
-    if own != version:
-        sys.exit(f"the function comes from Python {version}, and {sys.executable} is {own}: name another with python=")
-    if prefix and os.path.realpath(prefix) != os.path.realpath(sys.prefix):
-        sys.exit(f"this node lacks the Python in {prefix}: to use its {sys.executable}, name that with python=")
-    # The task's item is only for the table, and would confuse a function that parses the command line.
-    del sys.argv[1:]
-    run(Task(packed, directory))
 
 
 def run_job(task: Task) -> list[object]:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import ast
+import binascii
 import functools
 import importlib
 import inspect
+import marshal
 import os
 import sys
+import zlib
 from collections.abc import Callable
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import NamedTuple
 
 import cloudpickle
 
-from . import _code, _environment
+from . import _code, _environment, _start
 from ._runner import Task
 
 VERSION = "{}.{}".format(*sys.version_info)
@@ -33,16 +36,32 @@ class Interpreter(NamedTuple):
     prefix: str = ""
 
 
-def make_script(python: Interpreter, run: Callable[[Task], object], packed: str | None, directory: str = ".") -> str:
-    arguments = f"{run.__name__}, {VERSION!r}, {python.prefix!r}, {packed!r}, {directory!r}"
+def make_script(python: Interpreter, run: Callable[[Task], object], packed: bytes, directory: str) -> str:
+    """`packed` are the compressed calls, or empty if they are in the upload."""
+    arguments = (VERSION, python.prefix, _pack_module(run.__module__), run.__name__, _encode(packed), directory)
     # multiprocessing imports the script again in each child that it does not fork.
-    call = f"if __name__ == '__main__': main({arguments})"
-    return f"#!/usr/bin/env {python.name}\n{_join_modules(run.__module__)}\n{call}\n"
+    return f"#!/usr/bin/env {python.name}\n{_start_source()}\nif __name__ == '__main__': main{arguments!r}\n"
+
+
+def _encode(data: bytes) -> str:
+    return binascii.b2a_base64(data, newline=False).decode()
 
 
 @functools.cache
-def _join_modules(name: str) -> str:
-    """A module of this package as one text, after the others that it imports."""
+def _start_source() -> str:
+    return ast.unparse(_parse(_start))
+
+
+def _compile(statements: list[ast.stmt]) -> CodeType:
+    tree = ast.fix_missing_locations(ast.Module(statements, []))
+    # Like those of this module, its annotations are not evaluated.
+    code: CodeType = compile(tree, "<ares>", "exec")
+    return code
+
+
+@functools.cache
+def _pack_module(name: str) -> str:
+    """The bytecode of a module of this package, with the others that it imports."""
     statements: list[ast.stmt] = []
     seen: set[str] = set()
 
@@ -57,18 +76,17 @@ def _join_modules(name: str) -> str:
                 statements.append(statement)
 
     add(sys.modules[name])
-    return "from __future__ import annotations\n" + ast.unparse(ast.Module(statements, []))
+    return _encode(zlib.compress(marshal.dumps(_compile(statements))))
 
 
 @functools.cache
-def pickler_sources() -> tuple[str, str]:
-    """The source of cloudpickle, and that of its BUILDERS. Empty if these need more than the runner gives them."""
+def pack_pickler() -> tuple[str, bytes]:
+    """The source of cloudpickle, and the bytecode of its BUILDERS, unless they need more than the runner gives them."""
     tree = _parse(cloudpickle.cloudpickle)
-    builders = ast.Module([it for it in tree.body if getattr(it, "name", None) in BUILDERS + HELPERS], [])
-    steps = _code.all_instructions(compile(builders, "builders", "exec"))
-    used = {it.argval for it in steps if it.opname == "LOAD_GLOBAL"} & vars(cloudpickle.cloudpickle).keys()
-    needs_more = used - {*BUILDERS, *HELPERS, "sys", "types", "__builtins__"}
-    return ast.unparse(tree), "" if needs_more else ast.unparse(builders)
+    builders = _compile([it for it in tree.body if getattr(it, "name", None) in BUILDERS + HELPERS])
+    used = {it.argval for it in _code.all_instructions(builders) if it.opname == "LOAD_GLOBAL"}
+    needs_more = (used & vars(cloudpickle.cloudpickle).keys()) - {*BUILDERS, *HELPERS, "sys", "types", "__builtins__"}
+    return ast.unparse(tree), marshal.dumps(_compile([]) if needs_more else builders)
 
 
 def _parse(module: ModuleType) -> ast.Module:

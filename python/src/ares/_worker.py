@@ -1,6 +1,6 @@
 """A warm worker: it runs the initializer once, and then records the outcome of each call of its share in a journal.
 
-This text travels in each job, with that of the runner.
+This module travels in jobs, with the runner.
 """
 
 from __future__ import annotations

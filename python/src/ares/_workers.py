@@ -52,7 +52,8 @@ class Workers:
         calls = Calls(run_worker, shared, arguments, self.count)
         found = keys.look_up(key, (LABEL, digests.identity()), digests.digest)
         read = functools.partial(_read_journal, function=function, spool=Spool())
-        return Work(function, calls, read, is_array=True, key=found, worker_fields=self._make_fields(fields))
+        own = self._make_fields(fields)
+        return Work(function, calls, read, is_array=True, key=found, worker_fields=own, initializer=self.initializer)
 
     def _make_fields(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         persist = fields.get("persist", ".") or OWN_DIRECTORY
