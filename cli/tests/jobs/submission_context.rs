@@ -284,6 +284,21 @@ fn input_that_is_sent_ahead_survives_an_agent_restart_and_returns_to_its_file() 
 }
 
 #[test]
+fn each_attempt_reads_the_same_file_however_far_the_last_one_got() {
+    let cluster = Cluster::with_gpu_node();
+    let lines: String = (0..2_000_000).map(|line| format!("{line:07}\n")).collect();
+    fs::write(cluster.path("data"), &lines).expect("a file");
+    let script = "head -c $((ARES_ATTEMPT * 3012345)) >\"$0$ARES_ATTEMPT\"; exec <&-; [ $ARES_ATTEMPT = 3 ]";
+    let got = cluster.path("got").display().to_string();
+    let mut command = cluster.command(&["run", "--retries=2", "--retry-initial=1ms", "--", "sh", "-c", script, &got]);
+    command.stdin(fs::File::open(cluster.path("data")).expect("it is there"));
+    run(command).ok();
+    for attempt in 1..=3 {
+        assert!(fs::read_to_string(format!("{got}{attempt}")).expect("a file") == lines[..attempt * 3_012_345]);
+    }
+}
+
+#[test]
 fn piped_input_resumes_after_an_agent_restart() {
     let mut cluster = Cluster::with_nodes();
     for (round, end) in [Cluster::kill_agent, Cluster::stop_agent].into_iter().enumerate() {

@@ -132,8 +132,13 @@ impl Input {
     }
 
     /// The attempt has ended after reading `count` bytes. A file gets back what was sent ahead.
-    fn settle(&mut self, count: usize) {
-        if count < self.taken && self.reader.source.give_back(self.taken - count) {
+    async fn settle(&mut self, count: usize) {
+        if count < self.taken && self.reader.source.can_give_back() {
+            // The other thread looks at the file's present offset, so it must finish first.
+            if self.reader.is_pending {
+                let _ = self.after(self.seen).await;
+            }
+            self.reader.source.give_back(self.taken - count);
             self.taken = count;
         }
         self.take(count);
@@ -310,14 +315,15 @@ async fn attempt(
     let mut agent = AgentLogsClient::new(transport.exclusive());
     let mut wanted = agent.send_input(ReceiverStream::new(stream)).await?.into_inner();
     let mut pieces = Some(pieces);
-    let mut wants_input = false;
+    let mut is_requested = false;
+    let mut sends_ahead = false;
     loop {
         // The agent may go while the job waits for input that is slow to come.
         let (room, data) = tokio::select! {
             biased;
             demand = wanted.next() => match demand {
                 Some(Ok(demand)) if demand.is_over => {
-                    input.settle(usize::try_from(demand.read).unwrap_or(usize::MAX));
+                    input.settle(usize::try_from(demand.read).unwrap_or(usize::MAX)).await;
                     return Ok(());
                 }
                 Some(Ok(v1::InputWanted { resume_at: Some(offset), .. })) => {
@@ -326,14 +332,14 @@ async fn attempt(
                 }
                 Some(Ok(_)) => {
                     sent.get_or_insert(0);
-                    wants_input = true;
+                    is_requested = true;
                     continue;
                 }
                 Some(Err(status)) => break Err(status),
                 None => break Err(tonic::Status::unavailable("its agent has stopped")),
             },
             // If the call has broken, its status has the reason.
-            Some(next) = next_piece(pieces.clone(), input, sent.unwrap_or(0)), if wants_input => next,
+            Some(next) = next_piece(pieces.clone(), input, sent.unwrap_or(0)), if is_requested || sends_ahead => next,
         };
         let data = match data {
             Ok(data) => data,
@@ -343,8 +349,14 @@ async fn attempt(
             }
             Err(error) => break Err(tonic::Status::data_loss(format!("cannot read standard input: {error}"))),
         };
+        // The node closes the pipe at the end of the input, and can then no longer tell what the job has left in it.
+        if data.is_empty() && !is_requested {
+            sends_ahead = false;
+            continue;
+        }
         *sent = sent.map(|sent| sent + data.len());
-        wants_input = sent.is_some_and(|sent| sent >= ON_DEMAND_BYTES);
+        is_requested = false;
+        sends_ahead = sent.is_some_and(|sent| sent >= ON_DEMAND_BYTES);
         // The agent ends the call once it has received everything.
         if data.is_empty() {
             pieces = None;

@@ -107,9 +107,13 @@ impl Peek {
         }
     }
 
-    /// Undoes taking the last `count` bytes. Only a file can.
-    pub fn give_back(&self, count: usize) -> bool {
-        matches!(self.kind, Kind::File) && seek(&self.from, SeekFrom::Current(-(count as i64))).is_ok()
+    pub fn can_give_back(&self) -> bool {
+        matches!(self.kind, Kind::File)
+    }
+
+    /// Undoes taking the last `count` bytes.
+    pub fn give_back(&self, count: usize) {
+        let _ = seek(&self.from, SeekFrom::Current(-(count as i64)));
     }
 
     fn wait(&self, at_most: Option<&Timespec>) -> rustix::io::Result<usize> {
