@@ -24,10 +24,8 @@ fn a_remembered_upload_is_never_stale() {
         command.current_dir(project.path("project")).env("XDG_CACHE_HOME", project.path("cache"));
         crate::harness::run(command).ok().out
     };
-    cluster.until("the digest is cached", |cluster| {
-        assert_eq!(run_on(cluster, cluster), "one");
-        cluster.path("cache/ares/uploads").exists()
-    });
+    assert_eq!(run_on(&cluster, &cluster), "one");
+    assert!(cluster.path("cache/ares/uploads").exists());
     let mut other = Cluster::start();
     other.agent("n1", &[]);
     assert_eq!([run_on(&cluster, &cluster), run_on(&other, &cluster)], ["one", "one"]);

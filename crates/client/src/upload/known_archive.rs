@@ -12,8 +12,9 @@ use sha2::{Digest, Sha256};
 use super::listing::{Kind, Listing};
 use crate::connect::cache_dir;
 
-/// A file system may give one time to all changes within this long, so a file that is newer could change unseen.
-const TIME_RESOLUTION: Duration = Duration::from_secs(2);
+/// A file that has changed within this long may change again and keep its time: clocks are coarse, and writes to mapped
+/// memory count only once Linux has saved the earlier ones, after half a minute.
+const SETTLING_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Serialize, Deserialize)]
 pub struct KnownArchive {
@@ -39,7 +40,7 @@ fn place(root: &Path) -> Option<PathBuf> {
     Some(cache_dir()?.join("uploads").join(hex::encode(Sha256::digest(root.as_os_str().as_bytes()))))
 }
 
-/// Differs whenever the archive would. Take it before the files are read. `None` if a later change might not show.
+/// Differs whenever the archive would. Take it before the files are read. `None` if a file cannot be examined.
 pub fn fingerprint(listing: &Listing, now: SystemTime) -> Option<String> {
     let mut hash = Sha256::new();
     let mut add = |bytes: &[u8]| {
@@ -47,7 +48,7 @@ pub fn fingerprint(listing: &Listing, now: SystemTime) -> Option<String> {
         hash.update(bytes);
     };
     let since_epoch = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
-    let settled = since_epoch(now - TIME_RESOLUTION)?;
+    let settled = since_epoch(now - SETTLING_TIME)?;
     let root = fs::File::open(&listing.root).ok()?;
     for (path, entry) in &listing.entries {
         add(path.as_os_str().as_bytes());
@@ -58,7 +59,7 @@ pub fn fingerprint(listing: &Listing, now: SystemTime) -> Option<String> {
             Kind::File { modified } => {
                 let (inode, changed) = inode_and_change_time(&root, path)?;
                 if changed > settled {
-                    return None;
+                    add(&fs::read(listing.root.join(path)).ok()?);
                 }
                 add(b"file");
                 let numbers = [inode.into(), entry.size.into(), since_epoch(*modified)?.as_nanos(), changed.as_nanos()];
@@ -107,7 +108,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let changed = |name: &str| path(name).metadata().map(|meta| (meta.ctime(), meta.ctime_nsec())).unwrap();
-        let later = || fingerprint(&listing(dir.path()), SystemTime::now() + 2 * TIME_RESOLUTION).unwrap();
+        let later = || fingerprint(&listing(dir.path()), SystemTime::now() + 2 * SETTLING_TIME).unwrap();
         fs::write(path("train.py"), "lr = 1").unwrap();
         let modified = path("train.py").metadata().unwrap().modified().unwrap();
         let changes: [&dyn Fn() -> io::Result<()>; 7] = [
@@ -126,7 +127,7 @@ mod tests {
         for (nth, change) in changes.into_iter().enumerate() {
             let before = later();
             assert_eq!(later(), before);
-            // In real use, the clock has moved on by TIME_RESOLUTION.
+            // In real use, the clock has moved on by SETTLING_TIME.
             while changed(clock.path().to_str().unwrap()) <= changed("train.py") {
                 fs::write(&clock, "tick").unwrap();
             }
@@ -136,10 +137,12 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_with_a_file_that_has_just_changed_has_no_fingerprint() {
+    fn a_fingerprint_of_a_file_that_has_just_changed_does_not_outlast_that_time() {
         let dir = tempfile::tempdir().unwrap();
         let now = SystemTime::now();
-        fs::write(dir.path().join("train.py"), "").unwrap();
-        assert_eq!(fingerprint(&listing(dir.path()), now), None);
+        fs::write(dir.path().join("train.py"), "lr = 1").unwrap();
+        let at = |time| fingerprint(&listing(dir.path()), time).unwrap();
+        assert_eq!(at(now), at(now));
+        assert_ne!(at(now), at(now + 2 * SETTLING_TIME));
     }
 }
