@@ -20,7 +20,7 @@ use super::facts::{DIRTY, IN_USE};
 use super::failed_checks::{FailedCheck, FailedChecks};
 use super::failure_streak::FailureStreak;
 use super::gpu_users::IgnoredProcesses;
-use super::site_checks::{CheckContext, CheckPhase, JobDetails, SiteChecks};
+use super::site_checks::{CheckContext, CheckPhase, Failure, JobDetails, SiteChecks};
 use crate::agent::Options;
 use crate::agent::data_dir::attempts::Attempts;
 use crate::discovery::telemetry::Occupancy;
@@ -97,12 +97,6 @@ pub struct PrologEpilog {
     pub(super) ignored: IgnoredProcesses,
     grace: Duration,
     changed: Arc<Notify>,
-}
-
-/// What a failed check blames, and why.
-enum Unfit {
-    Node(String),
-    Gpus(String),
 }
 
 /// Work under way; it ends when this is dropped.
@@ -261,53 +255,62 @@ impl PrologEpilog {
     /// Runs the site's checks, and takes the node out of service if they fail. `marker` is removed once they no longer
     /// do. An error is for the job that waits.
     async fn check(&self, when: CheckPhase, about: CheckContext, marker: Option<PathBuf>) -> Result<(), String> {
-        let outcome = self.run_checks(when, &about).await;
-        if let Err(Unfit::Node(why)) = &outcome {
-            tracing::error!("a node health check failed: {why}");
-            self.lock().failed.add(FailedCheck { when, about, why: why.clone(), since: Instant::now(), marker });
-            self.changed.notify_one();
+        let outcome = self.run_checks(when, None, &about).await;
+        if let Err(failure) = &outcome
+            && !failure.is_of_gpus
+        {
+            let failed = FailedCheck { when, about, failure: failure.clone(), since: Instant::now(), marker };
+            if self.lock().failed.add(failed) {
+                tracing::error!("a node health check failed: {}", failure.why);
+                self.changed.notify_one();
+            }
         } else if let Some(marker) = marker {
             let _ = fs::remove_file(marker);
         }
-        outcome.map_err(|(Unfit::Node(why) | Unfit::Gpus(why))| why)
+        outcome.map_err(|failure| failure.why)
     }
 
-    /// Runs the site's checks, and quarantines the GPUs that they blame.
-    async fn run_checks(&self, when: CheckPhase, about: &CheckContext) -> Result<(), Unfit> {
+    /// Runs the site's checks, or `only` one, and quarantines the GPUs that they blame.
+    async fn run_checks(&self, when: CheckPhase, only: Option<PathBuf>, about: &CheckContext) -> Result<(), Failure> {
         let checks = self.checks.clone();
         let context = about.clone();
-        let Ok(Err(failure)) = tokio::task::spawn_blocking(move || checks.run(when, &context)).await else {
+        let run = move || match only {
+            Some(program) => checks.rerun(when, &program, &context),
+            None => checks.run(when, &context),
+        };
+        let Ok(Err(failure)) = tokio::task::spawn_blocking(run).await else {
             self.lock().failed.note_pass(when, about);
             return Ok(());
         };
-        if !failure.is_of_gpus {
-            return Err(Unfit::Node(failure.why));
+        if failure.is_of_gpus {
+            tracing::error!("a health check of GPUs failed: {}", failure.why);
+            self.lock().faults.extend(about.gpus.iter().map(|gpu| (gpu.clone(), failure.why.clone())));
+            self.changed.notify_one();
         }
-        tracing::error!("a health check of GPUs failed: {}", failure.why);
-        self.lock().faults.extend(about.gpus.iter().map(|gpu| (gpu.clone(), failure.why.clone())));
-        self.changed.notify_one();
-        Err(Unfit::Gpus(failure.why))
+        Err(failure)
+    }
+
+    /// Returns the failure if the node is still unfit.
+    async fn rerun(&self, failed: &FailedCheck, about: &CheckContext) -> Option<Failure> {
+        let outcome = self.run_checks(failed.when, Some(failed.failure.program.clone()), about).await;
+        outcome.err().filter(|failure| !failure.is_of_gpus)
     }
 
     /// Reruns the failed checks, up to the first that still fails.
     async fn rerun_failed_checks(&self) {
         loop {
             let Some(failed) = self.lock().failed.oldest().cloned() else { return };
-            let mut outcome = self.run_checks(failed.when, &failed.about).await;
+            let mut failure = self.rerun(&failed, &failed.about).await;
             let may_pass_without_job = self.lock().failed.may_pass_without_job(&failed, Instant::now());
-            if matches!(outcome, Err(Unfit::Node(_))) && may_pass_without_job {
-                outcome = self.run_checks(failed.when, &CheckContext::default()).await;
+            if failure.is_some() && may_pass_without_job {
+                failure = self.rerun(&failed, &CheckContext::default()).await;
             }
-            if let Err(Unfit::Node(why)) = outcome {
-                self.lock().failed.set_reason_of_oldest(why);
+            if let Some(failure) = failure {
+                self.lock().failed.set_failure_of_oldest(failure);
                 return self.changed.notify_one();
             }
             tracing::info!("the failed node health check passes again");
-            // The reruns have prepared for a job that does not come.
-            if failed.when == CheckPhase::Before && failed.about.has_job() {
-                let _ = self.check(CheckPhase::After, failed.about, None).await;
-            }
-            if let Some(marker) = failed.marker {
+            if let Some(marker) = &failed.marker {
                 let _ = fs::remove_file(marker);
             }
             self.lock().failed.remove_oldest();
@@ -458,7 +461,7 @@ impl PrologEpilog {
     /// Why the node gets no new job.
     pub fn refusal(&self) -> Option<String> {
         let state = self.lock();
-        let why = &state.failed.oldest()?.why;
+        let why = &state.failed.oldest()?.failure.why;
         Some(format!(
             "{why}; it is repeated every {} s, and the node comes back by itself once it passes",
             RECHECK_INTERVAL.as_secs()
@@ -494,7 +497,7 @@ impl State {
     /// Begins the attempt's prolog, and returns the GPUs to check: those that no other job is using.
     fn admit(&mut self, lease: &DesiredLease) -> Result<Vec<String>, String> {
         if let Some(failed) = self.failed.oldest() {
-            return Err(failed.why.clone());
+            return Err(failed.failure.why.clone());
         }
         if let Some(left) = self.left_on(&lease.gpu_uuids) {
             return Err(left);
@@ -678,24 +681,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_check_is_rerun_for_its_job_and_cleaned_up_after() {
+    async fn only_the_failed_check_is_rerun_for_its_job() {
         let site = Site::new();
         let repaired = site.dir.path().join("repaired");
-        let cleaned = site.dir.path().join("cleaned");
-        site.check("before.d/scratch", &format!(r#"[ -z "$ARES_JOB_ID" ] || [ -e {repaired:?} ]"#));
-        site.check(
-            "after.d/scratch",
-            &format!("echo $ARES_JOB_ID $ARES_JOB_USER $CUDA_VISIBLE_DEVICES >> {cleaned:?}"),
-        );
+        let ran = site.dir.path().join("ran");
+        site.check("before.d/1-scratch", &format!("echo made $ARES_JOB_ID >> {ran:?}"));
+        site.check("before.d/2-mount", &format!(r#"[ -z "$ARES_JOB_ID" ] || [ -e {repaired:?} ]"#));
+        site.check("after.d/scratch", &format!("echo deleted $ARES_JOB_ID >> {ran:?}"));
         assert!(site.turnover.run_prolog(&site.lease(7, 0), job_of("ann")).await.is_err());
         site.turnover.rerun_failed_checks().await;
-        assert!(site.turnover.refusal().is_some() && !cleaned.exists());
+        assert!(site.turnover.refusal().is_some());
 
         std::fs::write(repaired, "").unwrap();
         assert!(site.turnover.run_prolog(&site.lease(8, 1), job_of("bob")).await.is_err(), "the node is still out");
         site.turnover.rerun_failed_checks().await;
         assert_eq!(site.turnover.refusal(), None);
-        assert_eq!(std::fs::read_to_string(cleaned).unwrap(), format!("7 ann {}\n", site.gpus[0]));
+        assert_eq!(std::fs::read_to_string(ran).unwrap(), "made 7\n");
         assert_eq!(site.turnover.run_prolog(&site.lease(9, 1), job_of("bob")).await, Ok(()));
     }
 

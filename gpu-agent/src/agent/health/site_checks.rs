@@ -87,6 +87,7 @@ impl CheckContext {
 /// A check that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
+    pub program: PathBuf,
     pub why: String,
     /// The GPUs of the job are at fault, and not the node.
     pub is_of_gpus: bool,
@@ -139,6 +140,15 @@ impl SiteChecks {
         self.programs(when).iter().try_for_each(|program| self.run_one(when, program, about, deadline))
     }
 
+    /// Reruns one program. The others might set up or delete what the job now uses on another node. One that has been
+    /// removed counts as passed.
+    pub fn rerun(&self, when: CheckPhase, program: &Path, about: &CheckContext) -> Result<(), Failure> {
+        if !self.programs(when).iter().any(|known| known == program) {
+            return Ok(());
+        }
+        self.run_one(when, program, about, Instant::now() + self.timeout)
+    }
+
     fn run_one(
         &self,
         when: CheckPhase,
@@ -147,7 +157,11 @@ impl SiteChecks {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let name = program.file_name().unwrap_or_default().to_string_lossy();
-        let failure = |why: &str, is_of_gpus| Failure { why: format!("{name} ({}.d): {why}", when.word()), is_of_gpus };
+        let failure = |why: &str, is_of_gpus| Failure {
+            program: program.to_owned(),
+            why: format!("{name} ({}.d): {why}", when.word()),
+            is_of_gpus,
+        };
         let (ended, line) =
             self.outcome(when, program, about, deadline).map_err(|error| failure(&error.to_string(), false))?;
         let Some(ended) = ended else {
