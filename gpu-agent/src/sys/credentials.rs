@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ipc::record::User;
 
+/// Distributions give lower IDs to root and to the accounts of daemons.
+pub const FIRST_USER_UID: u32 = 1_000;
+
 /// The IDs that decide file access.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use nix::unistd::{Uid, User};
 
 use crate::discovery::telemetry::Occupancy;
+use crate::sys::credentials::FIRST_USER_UID;
 use crate::sys::kernel_text;
 
 /// A video encoder or a monitor holds little more than its CUDA context, which takes up to about 600 MiB.
 const MAX_SMALL_PROCESS_MIB: u64 = 1_024;
-/// Distributions give lower IDs to root and to the accounts of daemons.
-const FIRST_USER_UID: u32 = 1_000;
 /// The kernel shortens the name of a process to this many bytes.
 const MAX_NAME_BYTES: usize = 15;
 /// `nvidia-cuda-mps-server`, so shortened. It runs under the account of its last client, and outlives it. The driver

@@ -24,7 +24,10 @@ pub fn choose(advertised_host: &str) -> Option<String> {
     addresses.retain(|address| !address.is_loopback());
     addresses.sort_by_key(|address| !interfaces::is_beyond_link(*address));
     let like = addresses.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-    addresses.into_iter().find_map(interfaces::name_of).or_else(|| interfaces::name_of(names::by_default_route(like)?))
+    // Routed fabrics put a node's address on loopback, where gloo would take 127.0.0.1.
+    let loopback = interfaces::name_of(Ipv4Addr::LOCALHOST.into());
+    let mut named = addresses.into_iter().filter_map(interfaces::name_of);
+    named.find(|name| Some(name) != loopback.as_ref()).or_else(|| interfaces::name_of(names::by_default_route(like)?))
 }
 
 /// The addresses of a name, in the resolver's order.
@@ -60,13 +63,16 @@ mod tests {
         // The namespace is this thread's, and its children's.
         let in_namespace = || {
             let setup = "ip link add lan type veth peer name vpn && ip link set lan up && ip link set vpn up &&
-                ip addr add 10.7.0.2/24 dev lan && ip addr add 100.64.0.2/32 dev vpn && ip route add default dev lan";
+                ip addr add 10.7.0.2/24 dev lan && ip addr add 100.64.0.2/32 dev vpn && ip route add default dev lan &&
+                ip link set lo up && ip addr add 10.9.0.1/32 dev lo";
             let is_set_up = unshare(CloneFlags::CLONE_NEWNET).is_ok()
                 && Command::new("sh").args(["-c", setup]).status().is_ok_and(|status| status.success());
             if !is_set_up {
                 return eprintln!("SKIPPED: gloo's interface: needs root and iproute2");
             }
-            for (host, interface) in [("100.64.0.2", "vpn"), ("10.7.0.2", "lan"), ("203.0.113.9", "lan")] {
+            for (host, interface) in
+                [("100.64.0.2", "vpn"), ("10.7.0.2", "lan"), ("203.0.113.9", "lan"), ("10.9.0.1", "lan")]
+            {
                 assert_eq!(choose(host).as_deref(), Some(interface), "{host}");
             }
         };

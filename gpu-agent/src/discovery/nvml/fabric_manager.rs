@@ -2,8 +2,10 @@
 //! after the manager exits, while NCCL fails on three or more GPUs until they are reset.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use crate::sys::credentials::FIRST_USER_UID;
 use crate::sys::kernel_text;
 
 /// The PIDs of the fabric manager. `None` = the host's processes are hidden, by a container or by `hidepid`.
@@ -15,6 +17,10 @@ pub(super) fn find_processes(root: &Path) -> Option<Vec<u32>> {
     }
     // The kernel truncates names to 15 bytes.
     let managers = std::fs::read_dir(&proc).ok()?.flatten().filter(|entry| is_named(&entry.path(), "nv-fabricmanage"));
+    // Any user can give a process that name.
+    let root_uid = proc.join("2").metadata().ok()?.uid();
+    let is_of_system = |uid: u32| uid == root_uid || uid < FIRST_USER_UID;
+    let managers = managers.filter(|entry| entry.metadata().is_ok_and(|meta| is_of_system(meta.uid())));
     Some(managers.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
 }
 
