@@ -1,11 +1,12 @@
 //! A sweep is one object: every verb means an array with its reruns. One task that is resubmitted alone is an ordinary job.
 
 use std::fs;
+use std::os::unix::process::CommandExt;
 
 use serde_json::{Value, json};
 
-use crate::api::http::{ask, get};
-use crate::harness::Cluster;
+use crate::api::http::{ask, get, send_json};
+use crate::harness::{Cluster, run};
 
 /// Each round mends one more task. A task waits while the file `GATE` exists.
 const SCRIPT: &str = r#"while [ -e "$GATE" ]; do sleep 0.1; done
@@ -169,6 +170,91 @@ fn a_task_that_is_resubmitted_alone_is_an_ordinary_job() {
     let reply: Value =
         serde_json::from_str(&ask(&cluster, &format!("POST /v1/jobs/{failed}/resubmit"), "{}", 201)).unwrap();
     assert_eq!(tasks()[2], reply["submitted"][0].to_string());
+}
+
+#[test]
+fn a_filter_judges_each_rerun_by_itself() {
+    let cluster = cluster();
+    let array = failed_sweep(&cluster, "tune");
+    resubmit(&cluster, &["--failed", "tune", "--env=ROUND=2"]);
+    cluster.ares(&["wait", "tune"]).code(1);
+    cluster.ares(&["rm", &array, "--state=failed"]).ok();
+    ask(&cluster, &format!("DELETE /v1/files?jobs={array}&state=FAILED"), "", 200);
+    cluster.ares(&["fetch", "tune_1", "model"]).ok();
+    cluster.ares(&["fetch", &format!("{array}_1"), "model", "--force"]).code(3);
+
+    fs::write(cluster.path("gate"), "").unwrap();
+    let gate = format!("--env=GATE={}", cluster.path("gate").display());
+    let mut scancel = cluster.command(&["--me", &array]);
+    scancel.arg0("scancel");
+    for cancel in [cluster.command(&["cancel", &array, "--state=running"]), scancel] {
+        let rerun = resubmit(&cluster, &["--failed", "--cancelled", "tune", "--afresh", &gate]);
+        cluster.until_state(&rerun, "RUNNING");
+        run(cancel).ok();
+        cluster.until_state(&rerun, "CANCELLED");
+    }
+
+    let partly_held =
+        cluster.submit(&["--name=held", "--array=0-1", "--hold", "--retries=0", "--env=ROUND=-1"], SCRIPT);
+    cluster.ares(&["release", &format!("{partly_held}_0")]).ok();
+    cluster.ares(&["wait", &format!("{partly_held}_0")]).code(1);
+    let rerun = resubmit(&cluster, &["--failed", &partly_held, &gate]);
+    cluster.until_state(&rerun, "RUNNING");
+    cluster.ares(&["cancel", "--name=held", "--state=pending"]).ok();
+    cluster.until("the array has ended", |cluster| cluster.job(&partly_held).result.is_some());
+    fs::remove_file(cluster.path("gate")).unwrap();
+    cluster.until_state(&rerun, "FAILED");
+}
+
+#[test]
+fn only_a_whole_repetition_takes_the_name_of_a_sweep() {
+    let cluster = cluster();
+    let array = cluster.submit(&["--name=tune", "--array=1-2", "--retries=0", "--env=ROUND=0"], SCRIPT);
+    cluster.ares(&["wait", &array]).code(1);
+    resubmit(&cluster, &["--failed", "tune", "--env=ROUND=1"]);
+    cluster.ares(&["wait", "tune"]).code(1);
+    let lone = resubmit(&cluster, &["tune_1", "--", "true"]);
+    cluster.ares(&["wait", &lone]).ok();
+    assert_eq!(summary(&cluster, "tune", &array), json!(["FAILED", 1, 1]));
+
+    let whole = resubmit(&cluster, &["tune", "--env=ROUND=2"]);
+    cluster.ares(&["wait", &whole]).ok();
+    assert_eq!(summary(&cluster, "tune", &whole), json!(["SUCCEEDED", 2, 0]));
+    assert_eq!(cluster.json(&["show", &array])["state"], "FAILED");
+}
+
+#[test]
+fn a_job_that_is_resubmitted_with_a_sweep_waits_for_its_newest_rerun() {
+    let cluster = cluster();
+    let array = failed_sweep(&cluster, "tune");
+    let children = [array.clone(), format!("{array}_3")];
+    let children = children.map(|parent| cluster.submit(&[&format!("--after=afterok:{parent}")], "true"));
+    children.iter().for_each(|child| cluster.until_state(child, "SKIPPED"));
+    resubmit(&cluster, &["--failed", &array, "--env=ROUND=1"]);
+    cluster.ares(&["wait", &array]).code(1);
+    let news = resubmit(&cluster, &["--failed", &array, &children[0], &children[1]]);
+    assert_eq!(news.lines().count(), 3);
+    news.lines().skip(1).for_each(|child| cluster.until_state(child, "SKIPPED"));
+}
+
+#[test]
+fn repeating_a_request_for_the_failed_tasks_submits_nothing_more() {
+    let cluster = cluster();
+    let array = failed_sweep(&cluster, "tune");
+    let by_command = |word: &str| resubmit(&cluster, &["--failed", word, &format!("--request-id={word}")]);
+    let by_http = || {
+        let request = format!("POST /v1/jobs/{array}/resubmit HTTP/1.0");
+        let response = send_json(&cluster.servers[0], &request, "Idempotency-Key: again\r\n", r#"{"failed": true}"#);
+        serde_json::from_str::<Value>(&response.body).unwrap()["submitted"].to_string()
+    };
+    let ways: [&dyn Fn() -> String; 3] = [&|| by_command(&array), &|| by_command(&format!("{array}_1-2")), &by_http];
+    for way in ways {
+        let first = way();
+        assert!(first.contains(|it: char| it.is_ascii_digit()), "{first}");
+        assert_eq!(way(), first);
+        cluster.ares(&["wait", &array]).code(1);
+        assert_eq!(way(), first);
+    }
 }
 
 #[test]

@@ -82,6 +82,8 @@ impl Target {
             user: user.to_owned(),
             ranges: self.ranges.clone(),
             paths,
+            // The filter has judged each rerun by itself.
+            with_reruns: false,
         }
     }
 }

@@ -82,6 +82,22 @@ impl Sweep {
         parts
     }
 
+    /// Like [`Sweep::parts`], but a request that is repeated selects what it did before, and nothing of the reruns since.
+    /// `is_own` says whether the request has submitted a rerun.
+    pub fn parts_to_resubmit(&self, indexes: &[IndexRange], is_own: impl Fn(&v1::Rerun) -> bool) -> Vec<Part> {
+        let own: Vec<&v1::Rerun> = reruns(&self.array).iter().filter(|rerun| is_own(rerun)).collect();
+        let mut parts = self.parts(indexes);
+        parts.retain(|part| own.first().is_none_or(|first| part.job_id < first.job_id));
+        for v1::Rerun { again_of, is_lone_task, indexes, .. } in own {
+            match parts.iter_mut().find(|part| part.job_id == *again_of) {
+                Some(part) => part.indexes = tasks::union(part.indexes.iter().chain(indexes).copied()),
+                None => parts.push(Part { job_id: *again_of, is_lone_task: *is_lone_task, indexes: indexes.clone() }),
+            }
+        }
+        parts.sort_by_key(|part| part.job_id);
+        parts
+    }
+
     /// Whether the task waits for its first attempt.
     pub fn is_unstarted(&self, task: Task) -> bool {
         tasks::contains(&self.unstarted, task.index)

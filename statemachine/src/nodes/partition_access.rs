@@ -209,6 +209,8 @@ impl State {
     /// The partitions in which a job with several runs or has ended. Empty while it waits.
     pub fn partitions_in_use<'a>(&self, id: JobId, job: &'a Job) -> &'a [String] {
         match &job.rare {
+            // An update has left it with one.
+            _ if job.spec.partitions().len() < 2 => &[],
             Some(rare) if job.ended.is_some() || self.lease_of(id).is_some() => &rare.partitions_in_use,
             _ => &[],
         }

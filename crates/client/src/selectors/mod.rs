@@ -22,6 +22,6 @@ pub use job_states::{ended, states};
 pub use pagination::{BULK_PAGE_SIZE, PAGE_SIZE, each_page};
 pub use resolve::{Jobs, ResolvedJobs, Target, none_named, spans};
 pub use service::{JobOrService, ServiceName};
-pub use sweep::{add_parent_input, job_with_reruns};
+pub use sweep::{add_parent_input, job_with_reruns, reruns_of};
 pub use syntax::JobSelector;
 pub use tasks::{Motive, TaskAction, Tasks, advice_to_update_unstarted};

@@ -183,7 +183,11 @@ impl Jobs {
 
     /// The unfinished jobs that match the options.
     async fn choose(&self, client: &Client) -> Result<ResolvedJobs, Failure> {
-        let (filter, words) = self.filter(client).await?;
+        let (mut filter, mut words) = self.filter(client).await?;
+        for word in words.clone() {
+            words.extend(word.reruns(client).await?);
+        }
+        filter.ids = words.iter().map(JobSelector::ids).collect();
         let is_named = |job: &v1::Job| words.is_empty() || words.iter().any(|word| word.has(job));
         let mut jobs = Vec::new();
         let request = v1::ListJobsRequest { filter: Some(filter.clone()), ..Default::default() };
@@ -220,7 +224,10 @@ fn choose_among(jobs: Vec<v1::Job>, states: &[String], words: &[JobSelector]) ->
 fn target(job: &v1::Job, states: &[String], words: &[JobSelector]) -> Option<Target> {
     let array = JobRef::from_id(job.id);
     let is_named = words.is_empty() || words.iter().any(|word| word.indexes().is_none() && word.has(job));
-    if job.array.is_none() || is_named && (states.is_empty() || job.state == JobState::Pending) {
+    // The whole array would include its reruns, which may run.
+    let may_have_reruns = job.array.is_some_and(|it| it.failed + it.timed_out + it.cancelled + it.skipped > 0);
+    let is_all_pending = job.state == JobState::Pending && !may_have_reruns;
+    if job.array.is_none() || is_named && (states.is_empty() || is_all_pending) {
         return Some(Target::Job(array));
     }
     let mut ranges = array::unstarted(job);

@@ -11,6 +11,7 @@ use client::exit::{Failure, NOT_ALLOWED, NOT_FOUND};
 use client::global::Global;
 use client::output;
 use client::output::humanize::{signal_name, signal_number};
+use client::selectors::reruns_of;
 use futures::stream::{self, StreamExt};
 use proto::{Client, reason, v1};
 
@@ -149,6 +150,18 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     Ok(if faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Without filters, the replica adds the reruns of an array.
+async fn with_reruns(client: &Client, named: &[SlurmJobRef]) -> Result<Vec<SlurmJobRef>, SlurmError> {
+    let mut all = named.to_vec();
+    for one in named {
+        for part in reruns_of(client, one.id, &one.indexes).await? {
+            let indexes = if part.is_lone_task { Vec::new() } else { part.indexes };
+            all.push(SlurmJobRef { id: part.job_id, indexes, step: one.step.clone() });
+        }
+    }
+    Ok(all)
+}
+
 /// The jobs for which the user answers yes, if the line has `--interactive`. The end of the input means no.
 fn confirmed(
     line: &Line,
@@ -282,7 +295,7 @@ async fn choose(client: &Client, line: &Line, named: &[SlurmJobRef]) -> Result<V
     };
     let mut seen = match named.is_empty() {
         true => lookup::all(client, &query).await?,
-        false => lookup::named(client, named, false).await?,
+        false => lookup::named(client, &with_reruns(client, named).await?, false).await?,
     };
     let filters: [Filter; 6] = [
         (users, |seen| seen.job.user.clone()),

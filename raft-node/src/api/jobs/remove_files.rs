@@ -80,7 +80,9 @@ impl Api {
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let ranges = if request.ranges.is_empty() { None } else { Some(request.ranges) };
         let mut subjects = vec![Subject { id: JobId(request.job_id), request: id, ranges }];
-        if let Some(sweep) = self.sweep(&state, subjects[0].id).await? {
+        if request.with_reruns
+            && let Some(sweep) = self.sweep(&state, subjects[0].id).await?
+        {
             for rerun in sweep.reruns() {
                 subjects.extend(subjects[0].within(rerun, &user)?);
             }

@@ -72,7 +72,8 @@ async fn remove_one(client: &Client, job: JobSelector, mut paths: Vec<String>, f
     }
     let request_id = proto::request_id();
     let ranges = ranges.unwrap_or_default();
-    let request = v1::RemoveFilesRequest { request_id, job_id, user: user(), ranges, paths: paths.clone() };
+    let request =
+        v1::RemoveFilesRequest { request_id, job_id, user: user(), ranges, paths: paths.clone(), with_reruns: true };
     let mut accepted = Accepted::default();
     accepted.add(client.remove_files(request).await.map_err(|error| with_advice(error.into(), job_id))?);
     let remainder = accepted.confirm(|request| client.await_removal(request)).await;

@@ -1,7 +1,9 @@
 //! Runs an ended job, or some tasks of an array, again as new jobs.
 
+use std::collections::BTreeSet;
+
 use api_model::request::{Dependency, JobRequest};
-use api_model::sweep::Sweep;
+use api_model::sweep::{Sweep, reruns};
 use api_model::tasks::{intersection, union};
 use bytes::Bytes;
 use proto::named::id_of;
@@ -64,13 +66,18 @@ impl Resubmission {
         new_job: Option<Box<v1::JobSpec>>,
         sent: &serde_json::Value,
     ) -> Result<Vec<v1::SubmitJobReply>, Problem> {
-        let parts = self.parts(rpc, &fetch::job(rpc, id).await?).await?;
+        // Derive the other arrays' request IDs, so that a retry is idempotent.
+        let request_id = |nth: usize| match nth {
+            0 => first_id.clone(),
+            _ => Bytes::copy_from_slice(id_of(user, &format!("{}/{nth}", proto::request_text(&first_id))).as_bytes()),
+        };
+        let job = fetch::job(rpc, id).await?;
+        let own_requests = (0..reruns(&job).len()).map(|nth| proto::request_text(&request_id(nth))).collect();
+        let parts = self.parts(rpc, &job, &own_requests).await?;
         let mut submitted: Vec<v1::SubmitJobReply> = Vec::new();
         for (nth, (job_id, ranges)) in parts.into_iter().enumerate() {
-            // Derive the other arrays' request IDs, so that a retry is idempotent.
-            let further = id_of(user, &format!("{}/{nth}", proto::request_text(&first_id)));
             let request = v1::ResubmitJobRequest {
-                request_id: if nth == 0 { first_id.clone() } else { Bytes::copy_from_slice(further.as_bytes()) },
+                request_id: request_id(nth),
                 job_id,
                 user: user.to_owned(),
                 ranges,
@@ -106,9 +113,14 @@ impl Resubmission {
     }
 
     /// For each new job: the ID to resubmit, and for an array its indexes.
-    async fn parts(&self, rpc: &RpcClient, job: &v1::Job) -> Result<Vec<(u64, Vec<v1::IndexRange>)>, Problem> {
+    async fn parts(
+        &self,
+        rpc: &RpcClient,
+        job: &v1::Job,
+        own_requests: &BTreeSet<String>,
+    ) -> Result<Vec<(u64, Vec<v1::IndexRange>)>, Problem> {
         if job.array.is_some() {
-            return self.parts_of_sweep(rpc, job).await;
+            return self.parts_of_sweep(rpc, job, own_requests).await;
         }
         if !self.indexes.is_empty() {
             return Err(Problem::invalid_field("indexes", format!("job {} is not an array", job.id)));
@@ -125,6 +137,7 @@ impl Resubmission {
         &self,
         rpc: &RpcClient,
         array: &v1::Job,
+        own_requests: &BTreeSet<String>,
     ) -> Result<Vec<(u64, Vec<v1::IndexRange>)>, Problem> {
         let named = union(tasks::parse_ranges(&self.indexes)?);
         let outcomes: Vec<_> = JobState::OUTCOMES.into_iter().filter(|outcome| self.selects(*outcome)).collect();
@@ -140,7 +153,8 @@ impl Resubmission {
         }
         let sweep = if with_reruns { array.sweep.clone() } else { None };
         let mut parts = Vec::new();
-        for part in Sweep::new(v1::Job { sweep, ..array.clone() }).parts(&chosen) {
+        let sweep = Sweep::new(v1::Job { sweep, ..array.clone() });
+        for part in sweep.parts_to_resubmit(&chosen, |rerun| own_requests.contains(&rerun.request_id)) {
             if part.is_lone_task {
                 parts.push((part.job_id, Vec::new()));
             } else {

@@ -40,7 +40,8 @@ pub(super) async fn one(cx: Context, Params(file): Params<FilePath>) -> Result<J
 async fn remove(cx: Context, job_id: u64, path: String) -> Result<Json<Remainder>, Problem> {
     let request_id = cx.request_id()?;
     let user = cx.user.clone();
-    let request = v1::RemoveFilesRequest { request_id, job_id, user, ranges: Vec::new(), paths: vec![path] };
+    let request =
+        v1::RemoveFilesRequest { request_id, job_id, user, ranges: Vec::new(), paths: vec![path], with_reruns: true };
     let mut accepted = Accepted::default();
     accepted.add(send(&cx.rpc, request).await?);
     Ok(Json(confirm(&cx.rpc, accepted).await))

@@ -75,7 +75,14 @@ pub(super) async fn resubmit(visit: &PageRequest<'_>, id: u64, body: Body) -> Re
 
 pub(super) async fn remove_files(visit: &PageRequest<'_>, job_id: u64) -> Result<Response<Body>, Problem> {
     let (user, paths) = (acting_user(visit)?, vec![EVERYTHING.to_owned()]);
-    let request = v1::RemoveFilesRequest { request_id: proto::request_id(), job_id, user, ranges: Vec::new(), paths };
+    let request = v1::RemoveFilesRequest {
+        request_id: proto::request_id(),
+        job_id,
+        user,
+        ranges: Vec::new(),
+        paths,
+        with_reruns: true,
+    };
     crate::api::output::remove_files::send(&visit.rpc, request).await?;
     Ok(layout::see_other(&query::of_job(job_id)))
 }

@@ -42,10 +42,9 @@ impl ResubmissionIndex {
         } else if scanned.next < next {
             scan(state, image, scanned.next, scanned.wall_ms, &mut scanned.pairs)?;
         }
-        if scanned.next < next {
-            scanned.next = next;
-            scanned.wall_ms = state.meta.wall_ms;
-        }
+        // An older state than the last call's lacks some jobs, so the next call must look for them again.
+        scanned.next = next;
+        scanned.wall_ms = state.meta.wall_ms;
         let last = JobId(id.0 + job.spec.array().map_or(0, |array| u64::from(array.tasks())));
         let pairs = scanned.pairs.range((id, JobId(0))..=(last, JobId(u64::MAX)));
         // Another call may have had a newer state.

@@ -1,7 +1,5 @@
 //! Which jobs belong to a sweep, and which of them stands for each task.
 
-use std::collections::BTreeMap;
-
 use api_model::tasks::{difference, intersection, union};
 use proto::v1::IndexRange;
 use statemachine::record::{Job, TaskOutcome};
@@ -54,11 +52,15 @@ impl Member {
 
     /// The tasks that it stands for, and that have not ended.
     pub fn unfinished(&self) -> Vec<IndexRange> {
+        intersection(&self.standing, &self.all_unfinished())
+    }
+
+    fn all_unfinished(&self) -> Vec<IndexRange> {
         // The tasks of a finished job may have left history.
         if self.job.ended.is_some() {
             return Vec::new();
         }
-        self.ended.iter().fold(self.standing.clone(), |left, ended| difference(&left, ended))
+        self.ended.iter().fold(self.indexes.clone(), |left, ended| difference(&left, ended))
     }
 
     /// Those of the unfinished tasks that have had no attempt.
@@ -78,16 +80,17 @@ fn outcome_of(state: &State, id: JobId, job: &Job, number: u32) -> Option<TaskOu
     }
 }
 
-/// Whether `job`, a resubmission of `original` or of one of its tasks, belongs to the sweep of that. One that also
-/// repeats a success begins a sweep of its own.
-pub(super) fn is_rerun(state: &State, job: &Job, original_id: JobId, original: &Job) -> bool {
-    if let Some(lone) = job.spec.lone_task() {
+/// Whether `new`, a resubmission of `original` or of one of its tasks, belongs to the sweep that has the `older` members.
+/// One that repeats a success begins a sweep of its own.
+pub(super) fn is_rerun(new: &Member, original: &Member, older: &[Member]) -> bool {
+    if let Some(lone) = new.job.spec.lone_task() {
         return lone.is_rerun;
     }
-    let Some((array, earlier)) = job.spec.array().zip(original.spec.array()) else { return false };
-    let numbers = array.ranges.iter().flat_map(|(first, last)| *first..=*last).filter_map(|it| earlier.nth_of(it));
-    let mut outcomes = numbers.map(|number| outcome_of(state, original_id, original, number));
-    outcomes.all(|outcome| outcome != Some(TaskOutcome::Succeeded))
+    let repeats_success_of =
+        |member: &Member| !intersection(&member.ended[TaskOutcome::Succeeded as usize], &new.indexes).is_empty();
+    // A part stays in the sweep, since the sweep would otherwise lose its other tasks when an older rerun succeeds.
+    let is_whole = new.indexes == original.indexes;
+    !(repeats_success_of(original) || is_whole && older.iter().any(repeats_success_of))
 }
 
 /// An array with at least one rerun.
@@ -97,11 +100,9 @@ pub(in crate::api) struct Sweep {
 }
 
 impl Sweep {
-    /// A task without success is replaced by the rerun that succeeded first, so that a success is final, or else by the
-    /// newest.
-    pub(super) fn new(state: &State, id: JobId, array: Job, reruns: BTreeMap<JobId, Job>) -> Self {
-        let mut array = Member::new(state, id, array);
-        let mut reruns: Vec<Member> = reruns.into_iter().map(|(id, job)| Member::new(state, id, job)).collect();
+    /// A task without success is replaced by the oldest rerun in which it succeeded, or else by the newest in which it
+    /// still may, or else by the newest.
+    pub(super) fn new(mut array: Member, mut reruns: Vec<Member>) -> Self {
         let unsuccessful = TaskOutcome::ALL.into_iter().filter(|outcome| *outcome != TaskOutcome::Succeeded);
         let replaceable = union(unsuccessful.flat_map(|outcome| array.ended(outcome)));
         let mut left = replaceable.clone();
@@ -109,10 +110,12 @@ impl Sweep {
             rerun.standing = intersection(&rerun.ended(TaskOutcome::Succeeded), &left);
             left = difference(&left, &rerun.standing);
         }
-        for rerun in reruns.iter_mut().rev() {
-            let newest = intersection(&rerun.indexes, &left);
-            left = difference(&left, &newest);
-            rerun.standing = union(rerun.standing.iter().copied().chain(newest));
+        for candidates_of in [Member::all_unfinished, |rerun: &Member| rerun.indexes.clone()] {
+            for rerun in reruns.iter_mut().rev() {
+                let newest = intersection(&candidates_of(rerun), &left);
+                left = difference(&left, &newest);
+                rerun.standing = union(rerun.standing.iter().copied().chain(newest));
+            }
         }
         array.standing = difference(&array.indexes, &difference(&replaceable, &left));
         reruns.insert(0, array);

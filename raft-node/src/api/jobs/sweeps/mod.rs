@@ -61,7 +61,7 @@ impl Api {
         let mut job = self.job(state, reader, id, age).await?;
         let mut shown = v1::Sweep { named_job_id: id.0, reruns: Vec::new() };
         if job.again_of != 0 && job.array_job_id == 0 {
-            shown.named_job_id = self.read_with_repair(|| ready(self.named_job(state, id))).await?.0;
+            shown.named_job_id = self.named_job(state, id).await?.0;
         }
         if let Some(sweep) = self.sweep(state, id).await? {
             shown.reruns = sweep.reruns().iter().map(|rerun| view::rerun(state, rerun)).collect();
@@ -77,21 +77,28 @@ impl Api {
         Ok(self.sweep(state, id).await?.map_or(id, |sweep| view::leading_member(&sweep).id))
     }
 
-    /// As in `Sweep.named_job_id`.
-    fn named_job(&self, state: &State, mut id: JobId) -> Result<JobId, HistoryReadError> {
-        let image = self.image()?;
-        let Some(mut job) = record(state, &image, id)? else { return Ok(id) };
-        while job.spec.again_of() != JobId(0) {
-            let original = job.spec.again_of();
-            let whole = self.task_position(state, original)?.map_or(original, |task| task.array);
-            let Some(earlier) = record(state, &image, whole)? else { break };
-            if earlier.spec.name != job.spec.name || !members::is_rerun(state, &job, whole, &earlier) {
+    /// As in `Sweep.named_job_id`. A lone task never takes the name of its array, whose failures that would hide.
+    async fn named_job(&self, state: &State, mut id: JobId) -> Result<JobId, Status> {
+        while let Some((original, is_lone)) = self.read_with_repair(|| ready(self.namesake(state, id))).await? {
+            let has_it = |sweep: Sweep| sweep.reruns().iter().any(|rerun| rerun.id == id);
+            if !is_lone && !self.sweep(state, original).await?.is_some_and(has_it) {
                 break;
             }
-            id = whole;
-            job = earlier;
+            id = original;
         }
         Ok(id)
+    }
+
+    /// The job or array that this one repeats, if that has the same name, and whether this one is a lone task.
+    fn namesake(&self, state: &State, id: JobId) -> Result<Option<(JobId, bool)>, HistoryReadError> {
+        let image = self.image()?;
+        let Some(job) = record(state, &image, id)?.filter(|job| job.spec.again_of() != JobId(0)) else {
+            return Ok(None);
+        };
+        let original = job.spec.again_of();
+        let whole = self.task_position(state, original)?.map_or(original, |task| task.array);
+        let earlier = record(state, &image, whole)?.filter(|earlier| earlier.spec.name == job.spec.name);
+        Ok(earlier.map(|_| (whole, job.spec.lone_task().is_some())))
     }
 
     /// The jobs to which a change of `named` applies: that one while it is unfinished or has no unfinished rerun, and then
@@ -157,16 +164,21 @@ fn read_sweep(
     if array.array().is_none() {
         return Ok(None);
     }
-    let mut reruns = BTreeMap::new();
-    let mut originals = vec![(id, array.clone())];
-    while let Some((original_id, original)) = originals.pop() {
-        for new_id in index.find(state, image, original_id, &original)? {
-            let Some(new) = record(state, image, new_id)? else { continue };
-            if members::is_rerun(state, &new, original_id, &original) {
-                originals.push((new_id, new.clone()));
-                reruns.insert(new_id, new);
-            }
+    // By ID, with the original's position among the members. A resubmission is newer than its original.
+    let mut candidates: BTreeMap<JobId, usize> =
+        index.find(state, image, id, &array)?.into_iter().map(|new| (new, 0)).collect();
+    if candidates.is_empty() {
+        return Ok(None);
+    }
+    let mut members = vec![Member::new(state, id, array)];
+    while let Some((new_id, original)) = candidates.pop_first() {
+        let Some(job) = record(state, image, new_id)? else { continue };
+        let new = Member::new(state, new_id, job);
+        if members::is_rerun(&new, &members[original], &members) {
+            candidates.extend(index.find(state, image, new_id, &new.job)?.into_iter().map(|it| (it, members.len())));
+            members.push(new);
         }
     }
-    Ok(if reruns.is_empty() { None } else { Some(Sweep::new(state, id, array, reruns)) })
+    let array = members.remove(0);
+    Ok(if members.is_empty() { None } else { Some(Sweep::new(array, members)) })
 }

@@ -20,6 +20,8 @@ pub(super) fn rerun(state: &State, member: &Member) -> v1::Rerun {
         is_lone_task: member.is_lone_task(),
         indexes: member.indexes.clone(),
         standing: member.standing.clone(),
+        again_of: member.job.spec.again_of().0,
+        request_id: member.job.request.map(|id| id.to_string()).unwrap_or_default(),
     }
 }
 

@@ -7,18 +7,18 @@ mod overrides;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use api_model::sweep::Sweep;
+use api_model::sweep::{Sweep, reruns};
 use api_model::tasks;
+use proto::named::id_of;
 use proto::{Client, v1};
 use serde_json::json;
 use vocabulary::JobState;
 
 use crate::array::{MAX_RANGES, indexes, intersection, join};
 use crate::connect::calls::{own_tasks_that_ended, tasks_that_ended};
-use crate::connect::{client, runtime, user};
+use crate::connect::{client, runtime, shown_user, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
-use crate::job::request_id::RequestId;
 use crate::job::submission::explain_refusal;
 use crate::messages::accepted::print_warning;
 use crate::messages::failed_tasks::FailureKind;
@@ -98,11 +98,29 @@ impl ResolvedSelector {
     }
 }
 
+/// The text of `--request-id`, from which each new job's request ID follows.
+struct RequestKey {
+    user: String,
+    text: String,
+}
+
+impl RequestKey {
+    /// For this part of the tasks of the `original`.
+    fn id(&self, original: u64, part: usize) -> uuid::Uuid {
+        id_of(&self.user, &format!("{}/{original}/{part}", self.text))
+    }
+
+    /// Whether a command with this key has made the request, which resubmitted `original` in at most `parts`.
+    fn has_made(&self, request_id: &str, original: u64, parts: usize) -> bool {
+        (0..parts).any(|part| self.id(original, part).to_string() == request_id)
+    }
+}
+
 /// Overrides for the new jobs.
 #[derive(Clone, Copy)]
 struct Changes<'a> {
     overrides: &'a Overrides,
-    request_id: Option<&'a str>,
+    key: Option<&'a RequestKey>,
     limit_ms: Option<u64>,
     mem_mib_per_rank: Option<u64>,
     afresh: bool,
@@ -149,7 +167,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
     let mem_mib_per_rank = args.mem.as_deref().map(|text| size_mib("--mem", text)).transpose()?;
     let changes = Changes {
         overrides,
-        request_id,
+        key: None,
         limit_ms: limit_ms.transpose()?,
         mem_mib_per_rank,
         afresh: args.afresh,
@@ -160,6 +178,11 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         flags.into_iter().filter(|(is_set, _)| *is_set).flat_map(|(_, ended)| ended.outcomes()).copied().collect();
     let client = client(&global)?;
     runtime()?.block_on(async {
+        let key = match request_id {
+            Some(text) => Some(RequestKey { user: shown_user(&client).await?, text: text.to_owned() }),
+            None => None,
+        };
+        let changes = Changes { key: key.as_ref(), ..changes };
         let found = ResolvedJobs::named(&client, &args.jobs, true).await?;
         found.refuse_home_array(&global)?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
@@ -170,7 +193,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         };
         let (mut named, mut in_part) = (Vec::new(), BTreeSet::new());
         for target in found.targets {
-            match select(&client, target, &outcomes, &mut in_part).await {
+            match select(&client, target, &outcomes, changes.key, &mut in_part).await {
                 Ok(old) => named.extend(old),
                 Err(failure) => note(failure),
             }
@@ -254,15 +277,16 @@ async fn select(
     client: &Client,
     target: Target,
     outcomes: &[JobState<'_>],
+    key: Option<&RequestKey>,
     in_part: &mut BTreeSet<u64>,
 ) -> Result<Vec<ResolvedSelector>, Failure> {
     let job = match target {
-        Target::Tasks(some) => return select_tasks(client, some, outcomes, in_part).await,
+        Target::Tasks(some) => return select_tasks(client, some, outcomes, key, in_part).await,
         Target::Job(job) => job,
     };
     let found = job_with_reruns(client, job.resolve(client).await?).await?;
     if found.array.is_some() {
-        return select_in_sweep(client, found, outcomes).await;
+        return select_in_sweep(client, found, outcomes, key).await;
     }
     let Some(result) = &found.result else {
         return Err(Failure::new(CONFLICT, format!("job {job} has not ended: it is {}", found.state))
@@ -283,6 +307,7 @@ async fn select_in_sweep(
     client: &Client,
     array: v1::Job,
     outcomes: &[JobState<'_>],
+    key: Option<&RequestKey>,
 ) -> Result<Vec<ResolvedSelector>, Failure> {
     let id = array.id;
     if array.result.is_none() {
@@ -294,7 +319,9 @@ async fn select_in_sweep(
         let old = OriginalJob { id, tasks, is_lone: false };
         return Ok(if old.tasks.is_empty() { Vec::new() } else { vec![ResolvedSelector { old, succeeded }] });
     }
-    let parts = Sweep::new(array).parts(&tasks_that_ended(client, id, outcomes).await?);
+    let most_parts = reruns(&array).len();
+    let is_own = |rerun: &v1::Rerun| key.is_some_and(|key| key.has_made(&rerun.request_id, rerun.again_of, most_parts));
+    let parts = Sweep::new(array).parts_to_resubmit(&tasks_that_ended(client, id, outcomes).await?, is_own);
     let olds = parts.into_iter().map(|part| {
         let tasks = if part.is_lone_task { Vec::new() } else { part.indexes };
         OriginalJob { id: part.job_id, tasks, is_lone: false }
@@ -306,10 +333,19 @@ async fn select_tasks(
     client: &Client,
     named: Tasks,
     outcomes: &[JobState<'_>],
+    key: Option<&RequestKey>,
     in_part: &mut BTreeSet<u64>,
 ) -> Result<Vec<ResolvedSelector>, Failure> {
     let id = named.array.number();
     in_part.insert(id);
+    // When a command is repeated, the rerun that it has made stands for its tasks.
+    if let Some(key) = key {
+        let array = client.get_job(v1::GetJobRequest::of(id)).await?;
+        if key.has_made(&array.request_id, array.again_of, MAX_RANGES) {
+            let old = OriginalJob { id: array.again_of, tasks: tasks::ranges(&array).to_vec(), is_lone: false };
+            return Ok(vec![ResolvedSelector::alone(old)]);
+        }
+    }
     let ended = own_tasks_that_ended(client, id, or_all(outcomes)).await?;
     let tasks = intersection(&named.of_array(client).await?, &ended);
     if !tasks.is_empty() {
@@ -384,7 +420,7 @@ async fn submit(
     format: Format,
 ) -> Result<Vec<ResubmittedJob>, Failure> {
     let job_id = old.id;
-    let Changes { limit_ms, mem_mib_per_rank, afresh, resume, overrides, request_id } = changes;
+    let Changes { limit_ms, mem_mib_per_rank, afresh, resume, overrides, key } = changes;
     let original = client.get_job(v1::GetJobRequest::of(job_id)).await?;
     let is_changed = !overrides.is_empty() || after.is_empty() && was_skipped_by_tasks(&original);
     let mut job = if is_changed { Some(Box::new(changes.spec(client, old, false).await?)) } else { None };
@@ -398,13 +434,7 @@ async fn submit(
     };
     let mut new = Vec::new();
     for (part, ranges) in parts.into_iter().enumerate() {
-        let request_id = match request_id {
-            None => proto::request_id(),
-            Some(text) => {
-                let id = RequestId::Text(format!("{text}/{job_id}/{part}")).resolve(client).await?;
-                id.as_bytes().to_vec().into()
-            }
-        };
+        let request_id = key.map_or_else(proto::request_id, |key| key.id(job_id, part).as_bytes().to_vec().into());
         if let Some(job) = &mut job {
             crate::job::pins::capture(client, job, &request_id).await?;
         }
@@ -441,7 +471,7 @@ async fn submit(
     }
     let body = original.spec.and_then(|spec| spec.body).unwrap_or_default();
     if changes.replaces_item(old) && body.attached.is_some_and(|attached| !attached.items.is_empty()) {
-        eprintln!("It runs your command without the task's item, and is no part of the sweep.");
+        eprintln!("It runs your command without the task's arguments, and is no part of the sweep.");
     }
     if !overrides.has("upload") && body.upload.is_some() {
         eprintln!("It reuses the old upload of your files; --upload sends a new one.");

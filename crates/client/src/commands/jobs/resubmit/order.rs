@@ -1,6 +1,7 @@
 //! Jobs that are run again together wait for each other as the old ones did. They also wait for parents that have not ended.
 
 use api_model::request::{Dependency, job_inputs};
+use api_model::sweep::reruns;
 use proto::{Client, v1};
 
 use super::OriginalJob;
@@ -12,8 +13,9 @@ use crate::exit::Failure;
 #[derive(Clone, Debug)]
 pub struct Parent {
     pub after: v1::After,
-    /// Its own id, or of a task that of its array and its index.
-    id: u64,
+    /// Its own ID, or of a task that of its array, and then those of its reruns.
+    ids: Vec<u64>,
+    /// Of a task.
     index: Option<u32>,
     /// It is a server, or an input implies it, so the new job keeps it.
     pub is_kept: bool,
@@ -33,16 +35,17 @@ pub struct ResubmittedJob {
 impl Parent {
     /// Whether it is run again with this job.
     pub fn is(&self, old: &OriginalJob) -> bool {
-        old.id == self.id && self.index.is_none_or(|index| nth_of(&old.tasks, index).is_some())
+        let has_task = |index| old.tasks.is_empty() || nth_of(&old.tasks, index).is_some();
+        self.ids.contains(&old.id) && self.index.is_none_or(has_task)
     }
 
     /// Maps this dependency to the resubmitted jobs. `own`: the dependent job's tasks.
     pub fn among(&self, news: &[ResubmittedJob], own: &[v1::IndexRange]) -> Vec<v1::After> {
         let id = |new: &ResubmittedJob| match self.index {
-            Some(index) => {
+            Some(index) if !new.tasks.is_empty() => {
                 nth_of(&new.tasks, index).map(|nth| if new.is_lone { new.id } else { new.id + 1 + u64::from(nth) })
             }
-            None => Some(new.id),
+            _ => Some(new.id),
         };
         let after = |new: &ResubmittedJob| {
             // Only arrays with the same indexes go task by task.
@@ -50,7 +53,7 @@ impl Parent {
             let kind = if differs && self.after.kind == "aftercorr" { "afterok" } else { &self.after.kind };
             Some(v1::After { kind: kind.to_owned(), job_id: id(new)?, ..self.after })
         };
-        news.iter().filter(|new| new.of == self.id).filter_map(after).collect()
+        news.iter().filter(|new| self.ids.contains(&new.of)).filter_map(after).collect()
     }
 }
 
@@ -68,12 +71,15 @@ pub async fn parents(client: &Client, job_id: u64, is_replaced: bool) -> Result<
         // Task by task, the state of the whole array says nothing.
         let is_unfinished = after.kind != "aftercorr" && found.as_ref().is_ok_and(|parent| parent.result.is_none());
         let is_awaited = is_unfinished && !is_kept && !is_replaced;
-        let (id, index) = match found {
-            Ok(task) if task.array_job_id != 0 => (task.array_job_id, Some(task.array_index)),
+        let (whole, index) = match found {
+            Ok(task) if task.array_job_id != 0 => (look(task.array_job_id).await?, Some(task.array_index)),
+            Ok(job) => (job, None),
             Err(error) if error.reason() != proto::reason::NOT_FOUND.name => return Err(error.into()),
-            _ => (after.job_id, None),
+            Err(_) => (v1::Job { id: after.job_id, ..Default::default() }, None),
         };
-        parents.push(Parent { after, id, index, is_kept, is_awaited });
+        let has_task = |rerun: &&v1::Rerun| index.is_none_or(|index| nth_of(&rerun.indexes, index).is_some());
+        let ids = [whole.id].into_iter().chain(reruns(&whole).iter().filter(has_task).map(|rerun| rerun.job_id));
+        parents.push(Parent { after, ids: ids.collect(), index, is_kept, is_awaited });
     }
     Ok(parents)
 }
@@ -105,7 +111,7 @@ mod tests {
             format_dependencies(
                 &Parent {
                     after: v1::After { kind: "afterok".into(), job_id: 1, delay_ms: 0 },
-                    id,
+                    ids: vec![id],
                     index,
                     is_kept: false,
                     is_awaited: false,
@@ -118,7 +124,7 @@ mod tests {
         assert_eq!([waits(17, Some(7)), waits(16, None)], ["", ""]);
         let each = Parent {
             after: v1::After { kind: "aftercorr".into(), job_id: 17, delay_ms: 0 },
-            id: 17,
+            ids: vec![17],
             index: None,
             is_kept: false,
             is_awaited: false,
