@@ -1,6 +1,7 @@
 """Namespaces for a whole script, and for one simulated host."""
 
 import atexit
+import shutil
 import subprocess
 
 from .waiting import require
@@ -11,8 +12,11 @@ UNSHARE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc
 
 def are_available() -> bool:
     """They need root and iproute2."""
-    probe = f"{' '.join(UNSHARE)} nsenter sh -c 'ip link add type bridge && ip link add type veth'"
-    return subprocess.run(probe, shell=True, capture_output=True).returncode == 0
+    if not shutil.which("unshare"):
+        return False
+    links = "ip link add type bridge && ip link add type veth"
+    probe = [*UNSHARE, "nsenter", "--net=/proc/self/ns/net", "sh", "-c", links]
+    return subprocess.run(probe, capture_output=True).returncode == 0
 
 
 class Host:
