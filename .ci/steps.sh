@@ -61,6 +61,7 @@ interfaces browser          cluster 1800  crates/web/browser/try
 interfaces examples         cluster 3600  examples/try
 interfaces frameworks       cluster 3600  as_root jepsen-style-tests/scenario frameworks
 interfaces framework-ranks  cluster 3600  as_root try_framework_ranks
+interfaces mock-nvml        cluster 1800  as_root try_mock_nvml
 interfaces tests-with-tools cluster 3600  as_root run_tests_with_tools
 interfaces slurm-comparison cluster 3600  as_root jepsen-style-tests/scenarios/slurm/nightly
 interfaces clippy-client    compute 1200  cargo clippy --workspace --bin ares --no-default-features --locked -- -D warnings
@@ -308,6 +309,18 @@ try_diagnosis() {
   python3 -m venv "$WORK/torch"
   "$WORK/torch/bin/pip" install --quiet torch
   "$WORK/torch/bin/python" jepsen-style-tests/scenario diagnosis
+}
+
+# Without the library, the scenario prints SKIPPED.
+try_mock_nvml() {
+  local python=python3
+  if [[ -n ${ARES_TEST_MOCK_NVML:-} ]]; then
+    install_packages podman runc
+    python3 -m venv "$WORK/yaml"
+    "$WORK/yaml/bin/pip" install --quiet pyyaml
+    python=$WORK/yaml/bin/python
+  fi
+  "$python" -B jepsen-style-tests/scenario mock-nvml
 }
 
 # Type-checks the workspace, and runs the container holder, which has assembly code, under emulation.

@@ -8,6 +8,8 @@ from .waiting import require
 
 # A script that runs itself again under this command is init, so all other processes end with it.
 UNSHARE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
+# Put it between UNSHARE and a script whose programs leave orphans: a shell reaps them, and Python does not.
+INIT = ("bash", "-c", '"$@"; exit', "init")
 
 
 def are_available() -> bool:

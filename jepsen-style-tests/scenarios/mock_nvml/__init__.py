@@ -1,0 +1,1 @@
+"""Runs Ares on NVIDIA's mock of its management library."""
