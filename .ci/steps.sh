@@ -66,7 +66,7 @@ interfaces tests-with-tools cluster 3600  as_root run_tests_with_tools
 interfaces slurm-comparison cluster 3600  as_root jepsen-style-tests/scenarios/slurm/nightly
 interfaces clippy-client    compute 1200  cargo clippy --workspace --bin ares --no-default-features --locked -- -D warnings
 interfaces rustdoc          compute 2400  document
-release    aarch64          compute 3600  check_aarch64
+release    aarch64          cluster 5400  check_aarch64
 release    upgrades         cluster 2400  with_data jepsen-style-tests/released
 release    older-releases   cluster 2400  jepsen-style-tests/scenario older-releases
 release    mixed-nemesis    cluster 3600  with_data as_root try_mixed_nemesis
@@ -323,7 +323,7 @@ try_mock_nvml() {
   "$python" -B jepsen-style-tests/scenario mock-nvml
 }
 
-# Type-checks the workspace, and runs the container holder, which has assembly code, under emulation.
+# Links ares, and runs it under emulation. The container holder has assembly code, and is run on its own.
 check_aarch64() {
   local target=aarch64-unknown-linux-gnu built
   if [[ ! -d $(rustc --print target-libdir --target "$target") ]] ||
@@ -332,10 +332,11 @@ check_aarch64() {
     return
   fi
   built=$(CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
-    cargo check --workspace --locked --target "$target" --message-format json-render-diagnostics)
+    cargo build --workspace --bin ares --locked --target "$target" --message-format json-render-diagnostics)
   built=$(sed -n 's|.*"out_dir":"\([^"]*/gpu-agent-[^"]*\)".*|\1|p' <<<"$built")
   : >"$WORK/holder.lock"
   timeout 60 qemu-aarch64 "$built/holder" probe "$WORK/holder.lock"
+  jepsen-style-tests/scenario aarch64 "$TARGET/$target/debug/ares"
 }
 
 # Debian 12's valgrind lacks pidfd_open, which the agent needs.
