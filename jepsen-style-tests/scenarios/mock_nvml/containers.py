@@ -41,7 +41,11 @@ def start_docker(cluster: Cluster) -> None:
     cluster.run("nvidia-ctk", "runtime", "configure", "--runtime=docker", "--set-as-default", f"--config={config}")
     cluster.run("nvidia-ctk", "config", "--in-place", "--set=nvidia-container-runtime.mode=cdi")
     options = ("--storage-driver=vfs", "--bridge=none", "--iptables=false", "--exec-opt=native.cgroupdriver=cgroupfs")
-    cluster.spawn("dockerd", "dockerd", f"--config-file={config}", *options)
+    # Docker would start containerd itself, but gives up on it too soon for an emulated machine.
+    socket = Path("/run/containerd/containerd.sock")
+    cluster.spawn("containerd", "containerd", f"--address={socket}")
+    cluster.until("containerd is up", socket.exists)
+    cluster.spawn("dockerd", "dockerd", f"--config-file={config}", f"--containerd={socket}", *options)
 
     def is_up() -> bool:
         cluster.require_running("dockerd")

@@ -40,7 +40,8 @@ class Testbed(Cluster):
                 print((self.dir / f"{NODE}.log").read_text()[-5000:], self.ares("nodes", NODE), file=sys.stderr)
             # Cgroups outlive the namespaces, unless the agent and Docker remove them.
             self.end_jobs()
-            self.stop(*reversed(self.processes))
+            for name in reversed(list(self.processes)):
+                self.stop(name)
         finally:
             self.close()
 
