@@ -92,6 +92,8 @@ impl NodeEfficiency {
             busy_pct: if gpu.samples > 0 { Some(gpu.mean_busy_pct) } else { None },
             peak_mem_mib: gpu.peak_mem_mib,
         };
+        let mut gpus: Vec<GpuEfficiency> = used.gpus.iter().map(gpu).collect();
+        gpus.sort_by_key(|gpu| gpu.slot);
         let core_ms = run_ms.saturating_mul(used.cores.into()).max(1);
         Self {
             node: used.node.clone(),
@@ -100,7 +102,7 @@ impl NodeEfficiency {
             cpu_ms: used.cpu_ms,
             cpu_pct: u32::try_from(used.cpu_ms.saturating_mul(100) / core_ms).unwrap_or(u32::MAX),
             peak_mem_mib: used.peak_mem_mib,
-            gpus: used.gpus.iter().map(gpu).collect(),
+            gpus,
         }
     }
 

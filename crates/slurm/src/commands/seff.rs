@@ -56,7 +56,9 @@ pub(super) fn report(seen: &SlurmJob) -> String {
     let mut report = efficiency_report(seen);
     if let Some(attempt) = seen.ended_attempt() {
         report += &more(attempt);
-        let efficiency = Efficiency::of(&seen.job).filter(|it| it.attempt == attempt.attempt);
+        let spec = v1::JobSpec { shape: Some(seen.shape.clone()), body: seen.body.clone(), ..seen.spec.clone() };
+        let job = v1::Job { spec: Some(spec), ..seen.job.clone() };
+        let efficiency = Efficiency::of(&job).filter(|it| it.attempt == attempt.attempt);
         report.extend(efficiency.iter().flat_map(Efficiency::lines).map(|(name, value)| format!("{name}: {value}\n")));
     }
     report
