@@ -402,7 +402,8 @@ async fn responses_match_the_openapi_schema() {
     // This succeeds only once the leader's loops run.
     assert_eq!(get(at, "/v1/nodes").await.status, 200);
     let _machine = Agent::register(&running).await;
-    let id = submit(at, "one", &json!({ "command": ["true"], "items": [1, 2] })).await.json()["id"].to_string();
+    let id = submit(at, "one", &json!({ "command": ["true"], "items": [1, 2], "name": "n1" })).await.json()["id"]
+        .to_string();
     let ahead = json!({ "nodes": ["n1"], "duration_ms": 3_600_000 });
     let service = json!({ "job": { "command": ["true"], "ready": "/" } });
     for (things, body) in
@@ -418,7 +419,8 @@ async fn responses_match_the_openapi_schema() {
         let schema = &methods["get"]["responses"]["200"]["content"]["application/json"]["schema"];
         // Skip the routes that need a real agent.
         if !schema.is_null() && !path.ends_with("/files") && !path.ends_with("{id}/usage") {
-            let answer = get(at, &path.replace("{id}", &id).replace("{name}", "n1").replace("{index}", "1")).await;
+            let filled = path.replace("{id}", &id).replace("{name}", "n1").replace("{index}", "1");
+            let answer = ask(at, &format!("GET {filled}"), &[("Ares-User", "ann")], "").await;
             assert_eq!(answer.status, 200, "{path}: {answer:?}");
             compare(&document, schema, &answer.json(), path, &mut wrong);
         }

@@ -69,7 +69,7 @@ fn the_dashboard_and_top_show_the_current_cluster_state() {
     get("/").expect_status(200).shows(&[&begin, "gpus is unhealthy: GPU 7", "needs 4 GPUs", "ares top"]);
     assert!(get("/metrics").body.contains("\nares_raft_quorum_silent_seconds 0\n"), "one replica is its own majority");
     let (running, waiting) = (format!("/jobs/{runs}"), format!("/jobs/{waits}"));
-    get(&running).expect_status(200).shows(&["Running for", " on gpus.", "6 GPUs (#", "GPU usage"]);
+    get(&running).expect_status(200).shows(&["Running for", " on gpus.", "6 GPUs (#", "Usage over time"]);
     get("/queue").expect_status(200).shows(&[" elapsed", "starts within"]);
     get(&waiting).expect_status(200).shows(&[
         "Waiting: needs 4 GPUs",
@@ -217,7 +217,7 @@ fn a_secure_dashboard_requires_a_valid_token() {
     let signed_in = curl("/login", &["-H", &origin, "-d", &format!("token={alice}")]).expect_status(303);
     assert!(signed_in.header("set-cookie").contains("; Secure;"));
     let cookie = signed_in.cookie();
-    curl("/cluster", &["-H", &cookie]).expect_status(200).shows(&["Youalice"]);
+    curl("/cluster", &["-H", &cookie]).expect_status(200).shows(&["aliceSign out"]);
     cluster.ares(&["token", "revoke", "alice"]).ok();
     curl("/", &["-H", &cookie]).expect_status(401).shows(&["The token was revoked"]);
 }

@@ -118,8 +118,7 @@ fn run_again(cluster: &Cluster) {
     assert_eq!(cluster.json(&["show", &format!("{new}_4")])["result"]["exit"]["code"], 7);
     cluster.ares(&["show", &new]).ok().shows(&[&format!("Rerun of   {sweep}")]);
     cluster.ares(&["show", &sweep]).ok().shows(&[&format!("Rerun as   {new} (FAILED)")]);
-    let before = format!("were already resubmitted as {new} (FAILED)");
-    cluster.ares(&["resubmit", "--cancelled", &sweep]).ok().says(&["None of these jobs was cancelled", &before]);
+    cluster.ares(&["resubmit", "--cancelled", &sweep]).ok().says(&["None of these jobs was cancelled"]);
     let two = cluster.json(&["resubmit", &format!("{sweep}_1"), &format!("{sweep}_4"), "-t", "2h"]);
     let two = two["submitted"][0].to_string();
     let shown = cluster.json(&["show", &two]);
@@ -141,7 +140,7 @@ fn beside_its_tasks(cluster: &Cluster, sweep: &str) {
     for words in [[sweep, by_id.as_str()], [by_index.as_str(), sweep]] {
         let again = cluster.ares(&[&["resubmit"][..], &words[..]].concat()).ok();
         let again = again.says(&["only those tasks are resubmitted", &format!("runs task 4 of array {sweep} again")]);
-        cluster.ares(&["wait", again.out.trim_end()]).says(&["1 task: 1 failed"]);
+        cluster.ares(&["wait", again.out.trim_end()]).code(7);
     }
     let whole = cluster.ares(&["resubmit", sweep]).ok().says(&["including 5 tasks that succeeded", "runs tasks 0-7"]);
     cluster.ares(&["wait", whole.out.trim_end()]).says(&["8 tasks"]);

@@ -56,7 +56,7 @@ fn resubmit_takes_options(cluster: &Cluster, root: &Path) {
     let old = finished("submit --gpus-per-node 1 -t 1h -e BS=8 -e KEPT=yes --each-line items job.sh");
     let line = format!("resubmit {old}_1 --gpus 2 -e BS=4 --request-id again");
     let new = finished(&line);
-    assert_eq!(cluster.ares(&["logs", &format!("{new}_1")]).ok().out, "2 4 yes 3600000 b\n");
+    assert_eq!(cluster.ares(&["logs", &new]).ok().out, "2 4 yes 3600000 b\n");
     assert_eq!(finished(&line), new);
     cluster.ares(&["resubmit", &old, "--array", "0"]).refused(2, &["does not support --array"]);
 }

@@ -40,8 +40,12 @@ fn summary(cluster: &Cluster, name: &str, array: &str) -> Value {
     facts[0].clone()
 }
 
+fn submit_after(cluster: &Cluster, dependency: &str) -> String {
+    cluster.ares(&["submit", "--after", dependency, "--", "true"]).ok().out.trim().to_owned()
+}
+
 fn state_after(cluster: &Cluster, dependency: &str) -> String {
-    let job = cluster.submit(&["--after", dependency], "true");
+    let job = submit_after(cluster, dependency);
     cluster.until("it has ended", |cluster| cluster.job(&job).result.is_some());
     cluster.job(&job).state
 }
@@ -99,7 +103,7 @@ fn a_change_of_a_sweep_reaches_all_of_its_reruns_and_no_other_job() {
     let gate = format!("--env=GATE={}", cluster.path("gate").display());
     let lone = resubmit(&cluster, &["tune_1", "--hold", &gate]);
     let rest = resubmit(&cluster, &["tune_2-3", "--hold", &gate]);
-    let other = resubmit(&cluster, &[&format!("{array}_0-1"), "--afresh", "--hold", "--name=other"]);
+    let other = resubmit(&cluster, &[&array, "--afresh", "--hold", "--name=other"]);
     let reruns = [&lone, &rest];
     let spec = |job: &str| cluster.job(job).spec.unwrap();
 
@@ -189,7 +193,7 @@ fn a_filter_judges_each_rerun_by_itself() {
     scancel.arg0("scancel");
     for cancel in [cluster.command(&["cancel", &array, "--state=running"]), scancel] {
         let rerun = resubmit(&cluster, &["--failed", "--cancelled", "tune", "--afresh", &gate]);
-        cluster.until_state(&rerun, "RUNNING");
+        cluster.until_state(&(rerun.parse::<u64>().unwrap() + 1).to_string(), "RUNNING");
         run(cancel).ok();
         cluster.until_state(&rerun, "CANCELLED");
     }
@@ -228,7 +232,7 @@ fn a_job_that_is_resubmitted_with_a_sweep_waits_for_its_newest_rerun() {
     let cluster = cluster();
     let array = failed_sweep(&cluster, "tune");
     let children = [array.clone(), format!("{array}_3")];
-    let children = children.map(|parent| cluster.submit(&[&format!("--after=afterok:{parent}")], "true"));
+    let children = children.map(|parent| submit_after(&cluster, &format!("afterok:{parent}")));
     children.iter().for_each(|child| cluster.until_state(child, "SKIPPED"));
     resubmit(&cluster, &["--failed", &array, "--env=ROUND=1"]);
     cluster.ares(&["wait", &array]).code(1);
@@ -265,5 +269,6 @@ fn a_sweep_stays_whole_after_its_replica_restarts() {
     cluster.ares(&["wait", "tune"]).ok();
     cluster.kill_replica(0);
     cluster.restart_replica(0);
+    cluster.until_ready(1);
     assert_eq!(summary(&cluster, "tune", &array), json!(["SUCCEEDED", 4, 0]));
 }

@@ -54,8 +54,9 @@ fn inputs_are_copied_across_nodes_only_for_authorized_users() {
     cluster.ares(&["cancel", &array]).ok();
     cluster.until_state(of_task.trim(), "SKIPPED");
     let reruns = cluster.ares(&["resubmit", &format!("{array}_1"), of_task.trim()]).ok().out;
-    let (new_array, new_reader) = reruns.trim().split_once('\n').unwrap();
-    let (task, shown) = (new_array.parse::<u64>().unwrap() + 1, cluster.json(&["show", new_reader]));
+    let (task, new_reader) = reruns.trim().split_once('\n').unwrap();
+    let task: u64 = task.parse().unwrap();
+    let shown = cluster.json(&["show", new_reader]);
     assert_eq!(shown["inputs"][0]["job"], task);
     assert_eq!(shown["after"], json!([{"job": task, "kind": "afterok"}]));
     let mut by_bob = submit(format!("{source}:out"));

@@ -136,10 +136,10 @@ fn every_reader_of_a_sweep_gets_the_reruns_of_its_failed_tasks() {
         assert_eq!(cluster.ares(&["logs", &reader]).ok().out, "0-0 1-1 2-2\n");
     }
 
-    // A job that repeats a success is a new experiment.
+    // A task that repeats a success is no part of the sweep, and leaves it its name.
     let longer = rerun(&[&format!("{third}_2")]);
     cluster.ares(&["wait", &longer]).ok();
-    assert_eq!((cluster.json(&["show", "tune"])["id"].to_string(), sorted(&first)), (longer, best_first));
+    assert_eq!((cluster.json(&["show", "tune"])["id"].to_string(), sorted(&first)), (first.clone(), best_first));
 }
 
 #[test]

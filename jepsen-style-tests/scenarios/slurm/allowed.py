@@ -17,6 +17,7 @@ RULES = [
     # Additions of Ares.
     Rule(r".ARES_|\+SLURM_REQUESTED_GPUS_PER_NODE=", "Ares's own variables"),
     Rule(r"\+(MASTER_ADDR|MASTER_PORT|NODE_RANK|JAX_COORDINATOR_ADDRESS)=", "every job gets a default rendezvous"),
+    Rule(r"\+GLOO_SOCKET_IFNAME=", "a job on several nodes is told the interface of its node's address"),
     Rule(r"\+CUDA_DEVICE_ORDER=", "makes GPU indexes mean what the agent assigned"),
     Rule(r"\+PYTHONUNBUFFERED=", "lets users follow the log"),
     Rule(r"\+TORCH_ELASTIC_SHUTDOWN_TIMEOUT=", "gives torchrun's workers the job's grace period"),

@@ -100,8 +100,8 @@ fn a_sweep_is_grouped_by_error(cluster: &Cluster) {
     let script = "case $ARES_TASK_ITEM in lr*) echo ValueError: bad $ARES_TASK_ITEM; exit 1;; crash) exit 3;; esac";
     let job = cluster.submit(&["--retries", "0", "--each-line", &items.display().to_string()], script);
     cluster.until_state(&job, "FAILED");
-    let expected =
-        json!([[{"index": 0, "item": "lr=0.1"}, {"index": 2, "item": "lr=25"}], [{"index": 1, "item": "crash"}]]);
+    let task = |index: u32, item: &str| json!({"index": index, "item": item, "task": format!("{job}_{index}")});
+    let expected = json!([[task(0, "lr=0.1"), task(2, "lr=25")], [task(1, "crash")]]);
     for why in [cluster.json(&["why", &job]), get(cluster, &format!("/v1/jobs/{job}/why"))] {
         let groups = why["diagnosis"]["groups"].as_array().expect("a list");
         assert_eq!(groups.iter().map(|group| group["tasks"].clone()).collect::<serde_json::Value>(), expected);
