@@ -171,7 +171,7 @@ fn from_checkpoints(cluster: &Cluster) {
     let all = again(&[&sweep], &["2 tasks resume from their checkpoints, such as task 2 (step-2)"]);
     let tasks = [2, 3, 7].map(|index| from(&format!("{all}_{index}")));
     assert_eq!(tasks, ["from step-2\n", "from nothing\n", "from step-7\n"]);
-    again(&[&format!("{all}_7")], &["Task 7 resumes from its checkpoint (step-7)"]);
+    again(&[&format!("{all}_7")], &["It resumes from its checkpoint (step-7)"]);
 
     let late = cluster.submit(&["--retries", "0", "-t", "1s"], "sleep 600");
     let next = format!("ares resubmit {late} --time-limit 2s runs it again with more time.");
