@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { rmSync, writeFileSync } from "node:fs";
+import { chmodSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { join } from "node:path";
 import { test } from "node:test";
@@ -169,6 +169,16 @@ test("jobs, services and filters", async (t) => {
     await cluster.ares("cancel", ...arrays);
   });
 
+  await t.test("my jobs and the queue expect the same start", async () => {
+    const whole = ["--nodelist", "a1", "--gpus", "8", "--time-limit", "10m"];
+    const jobs = [await submit(...whole, ...lasting(cluster)), await submit(...whole, "--", "true")];
+    for (const [path, selector] of [["/queue", "main"], ["/", "#mine"]]) {
+      await page.goto(at + path);
+      await tells(page, selector, /starts within 1[01] min/);
+    }
+    await cluster.ares("cancel", ...jobs);
+  });
+
   await t.test("each visit resubmits, and a double click does so once", async () => {
     const job = await submit("--name", "twice", "--", "true");
     await cluster.untilState(job, "SUCCEEDED");
@@ -250,6 +260,7 @@ test("signing in to a secure cluster", async (t) => {
   const cluster = new Cluster();
   t.after(() => cluster.end());
   const at = (await cluster.found("--secure")).replace("http", "https");
+  chmodSync(cluster.dir, 0o711);
   cluster.agent("a1", "sim:dgx1-v100", "--run-as", "nobody");
   await untilNode(cluster, "a1", "READY");
   const job = await cluster.ares("submit", "--gpus", "1", "--", "sleep", "1");
@@ -257,6 +268,8 @@ test("signing in to a secure cluster", async (t) => {
   const token = await cluster.ares("token", "create", "--user", "vera", "--role", "viewer", "--expires", "1h");
   const page = await visitor(t);
   await (await page.createCDPSession()).send("Security.setIgnoreCertificateErrors", { ignore: true });
+  // As through a proxy: the replica would otherwise know the browser by its account on this machine.
+  await page.setExtraHTTPHeaders({ via: "1.1 proxy" });
 
   await t.test("a mistyped token keeps the requested page", async () => {
     await page.goto(`${at}/usage?by=user`);

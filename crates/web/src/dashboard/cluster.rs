@@ -75,10 +75,8 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
                 }
             }
         }
-        div.pair {
-            section.card id="replicas" { h2 { "Replicas" } (members(&found)) }
-            section.card { h2 { "This replica" } (described(visit, &status)) }
-        }
+        section.card id="replicas" { h2 { "Replicas" } (members(&found)) }
+        section.card { h2 { "This replica" } (described(visit, &status)) }
         (records)
     };
     let command = "ares cluster status".to_owned();

@@ -209,8 +209,8 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         (tasks)
         @if is_grouped || groups.is_some() { (layout::kept(GROUPS, groups_version, groups)) }
         (failures)
-        @if let Some(used) = view::Efficiency::of(&job) { (efficiency::card(&used)) }
         (activity)
+        @if let Some(used) = view::Efficiency::of(&job) { (efficiency::card(&used)) }
         section.card { h2 { "Details" } (described(&job)) }
         @if !job.parts.is_empty() { section.card { h2 { "Nodes" } (placement(&job)) } }
         @if !job.attempts.is_empty() { section.card { h2 { "Finished attempts" } (attempts(&job)) } }

@@ -33,8 +33,9 @@ pub(crate) async fn view(
     let mut ended = list(visit, user, Some(now - RECENT_MS)).await?;
     // Any job may end between the calls.
     ended.retain(|job| unfinished.iter().all(|other| other.id != job.id));
-    let (running, waiting): (Vec<_>, Vec<_>) =
+    let (running, mut waiting): (Vec<_>, Vec<_>) =
         unfinished.into_iter().partition(|job| JobState::STARTED.contains(&JobState::parse(&job.state)));
+    add_start_estimates(visit, user, &mut waiting).await?;
     let has_more = running.len().max(waiting.len()) > MAX_LISTED_JOBS;
     let listed = [running, waiting, ended].into_iter().flat_map(|jobs| jobs.into_iter().take(MAX_LISTED_JOBS));
     let mut jobs = join_all(listed.map(|job| as_sweep(visit, job))).await;
@@ -66,6 +67,22 @@ async fn list(visit: &PageRequest<'_>, user: &str, ended_since: Option<i64>) -> 
     let mut jobs = queue::list(visit, request, |job| job.user == user).await?.jobs;
     jobs.sort_by_key(|job| std::cmp::Reverse((job.ended_unix_ms, job.id)));
     Ok(jobs)
+}
+
+/// Only a list in the queue's order has them.
+async fn add_start_estimates(visit: &PageRequest<'_>, user: &str, waiting: &mut [v1::Job]) -> Result<(), Problem> {
+    if waiting.is_empty() {
+        return Ok(());
+    }
+    let ids = waiting.iter().take(MAX_LISTED_JOBS).map(|job| v1::IdRange { first: job.id, last: job.id }).collect();
+    let states = JobState::names(&[JobState::Pending]);
+    let filter = Some(v1::JobFilter { users: vec![user.to_owned()], ids, states, ..Default::default() });
+    for queued in queue::list(visit, v1::ListJobsRequest { filter, ..Default::default() }, |_| true).await?.jobs {
+        if let Some(job) = waiting.iter_mut().find(|job| job.id == queued.id) {
+            job.latest_start_unix_ms = queued.latest_start_unix_ms;
+        }
+    }
+    Ok(())
 }
 
 /// An array with its reruns, if it may have some.
