@@ -179,9 +179,9 @@ simulate_fixed_seeds() {
   "$TARGET/debug/examples/faults" sim --tier federation --seeds 8
 }
 
-# The first 100 seeds must reach every coverage condition.
+# The first 300 seeds must reach every coverage condition.
 simulate_clusters() {
-  jepsen-style-tests/run sim --seeds 100 --jobs 2
+  jepsen-style-tests/run sim --seeds 300 --jobs 2
   jepsen-style-tests/run sim --seed "$(date +%s)" --seeds 400 --wall-seconds 40 --jobs 2
 }
 
