@@ -68,6 +68,15 @@ def check_explanations(cluster: StoredCluster, recorded: dict[str, Any]) -> None
         expect_keys(f"why {job}", without(then, "changes"), now)
 
 
+def check_sweep(cluster: StoredCluster, then: dict[str, Any]) -> None:
+    """The array keeps its own result in the history, and `show` adds its rerun."""
+    own = ("state", "ended")
+    listed = [job for job in cluster.json("history", "--since", "2000-01-01") if str(job["id"]) == SWEEP]
+    expect(f"array {SWEEP} in the history", [{key: then[key] for key in own}], listed)
+    whole = {"state": "SUCCEEDED", "array": {**then["array"], "failed": 0, "succeeded": 3}}
+    expect(f"sweep {SWEEP}", without(then, *own, "result", "mod_revision") | whole, cluster.json("show", SWEEP))
+
+
 def check_files(cluster: StoredCluster, recorded: dict[str, Any]) -> None:
     # The archive has rounded the times to seconds.
     listing = [{**file, "modified": file["modified"][:19] + "Z"} for file in recorded[f"fetch {PERSIST_ENDED}"]]
@@ -124,7 +133,8 @@ def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
         # The instance on n3 did not survive the simulated reboot. Its successor takes its input from n1 or n2.
         for node in ("n1", "n2", "n3"):
             cluster.resume_agent(node)
-        cluster.eventually(lambda: check_jobs(cluster, fixtures, skipped=[INSTANCE]))
+        cluster.eventually(lambda: check_jobs(cluster, fixtures, skipped=[INSTANCE, SWEEP]))
+        check_sweep(cluster, recorded_jobs(fixtures)[SWEEP])
         check_site_files(cluster, fixtures)
         check_settings(cluster, recorded)
         check_explanations(cluster, recorded)
