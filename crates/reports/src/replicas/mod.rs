@@ -110,13 +110,15 @@ async fn all_statuses(
     call_timeout: Duration,
 ) -> Vec<(String, Result<v1::StatusReply, Error>)> {
     let mut found = Vec::new();
-    let (mut at, mut is_encrypted) = (0, client.is_encrypted());
+    let mut at = 0;
+    let mut is_encrypted = client.is_encrypted();
     while at < addresses.len() {
         // All known replicas are asked at once, so a slow or silent one delays no other.
         let queries: Vec<_> = addresses[at..]
             .iter()
             .map(|address| {
-                let (client, address) = (client.clone(), address.clone());
+                let client = client.clone();
+                let address = address.clone();
                 tokio::spawn(async move { (status_of(call_timeout, &client, &address).await, address) })
             })
             .collect();

@@ -17,7 +17,8 @@ const TITLES: [&str; view::QUEUE_GROUPINGS.len()] = ["User", "Tenant", "Partitio
 
 pub(crate) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let (query, by) = (&visit.query, visit.query.get("by"));
-    let (read, filter) = (v1::ReadMode::Stale.into(), Some(queue::filter(query)?));
+    let read = v1::ReadMode::Stale.into();
+    let filter = Some(queue::filter(query)?);
     let request = v1::SummarizeQueueRequest { read, by: by.to_owned(), filter };
     let summary = visit.rpc.read(call!(jobs, summarize_queue, request)).await?;
     let total = summary.total.unwrap_or_default();
