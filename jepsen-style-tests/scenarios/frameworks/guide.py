@@ -29,6 +29,8 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR", REPO / "target"))
 NODE_GPUS = 8
 TORCH_DEFAULT_PORT = 29500
 RAY_DEFAULT_PORT = 6379
+# These hold no command that starts a framework. The tests of the Slurm commands run the second.
+OTHER_BLOCKS = ("python", "sh rollout-servers")
 
 
 @dataclass(frozen=True)
@@ -96,7 +98,7 @@ def read_guide() -> dict[Case, str]:
             language = line[3:] if language is None else None
         elif language is None and line.startswith("#"):
             heading = line.lstrip("# ")
-        elif language not in (None, "python") and line and not line.startswith("#"):
+        elif language not in (None, *OTHER_BLOCKS) and line and not line.startswith("#"):
             sections.setdefault(heading, []).append(line)
     commands: dict[Case, str] = {}
     for heading, lines in sections.items():
