@@ -6,6 +6,7 @@ pub mod containers;
 pub mod core;
 pub mod data_dir;
 mod event_loop;
+pub mod fetch_workers;
 pub mod files;
 pub mod health;
 pub mod launch;

@@ -2,9 +2,8 @@
 //! kills and reaps it. Its user can stop or kill a worker, so every wait has a deadline and every frame a size limit.
 
 use std::ffi::OsString;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::marker::PhantomData;
-use std::mem::MaybeUninit;
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net;
@@ -16,20 +15,20 @@ use std::time::Duration;
 use job_runtime::own_binary::SELF_EXE;
 use proto::server::Quota;
 use rustix::net::sockopt::set_socket_send_buffer_size;
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
 
 use super::containers::subprocess::clean_command;
 use crate::sys::credentials::Credentials;
-use crate::worker::{self, Class, DATA_FRAME, MAX_FRAME_BYTES, Operation, RESULT_FRAME, Request};
+use crate::worker::fetch::Fetch;
+use crate::worker::{self, Class, DATA_FRAME, MAX_FRAME_BYTES, Operation, RESULT_FRAME, Request, descriptors};
 
 /// Concurrent workers per user and class.
 const MAX_WORKERS: usize = 4;
-const MAX_DOWNLOAD_WORKERS: usize = 16;
+pub(super) const MAX_DOWNLOAD_WORKERS: usize = 16;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Restarts with each frame.
-const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 const BULK_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Copy)]
@@ -52,7 +51,7 @@ impl Limits {
 }
 
 /// For whom a worker runs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
     /// The submitter, since users may share an account. Empty if unknown.
     pub user: String,
@@ -105,9 +104,8 @@ impl Workers {
     async fn start_with<O: Operation>(&self, owner: &Owner, operation: O, limits: Limits) -> io::Result<Worker<O>> {
         let slots = if O::CLASS == Class::Download { &self.download_slots } else { &self.slots };
         let slot = slots.of(&format!("{:?} {} {}", O::CLASS, owner.credentials.uid, owner.user)).acquire_owned();
-        let busy =
-            |_| io::Error::new(io::ErrorKind::ResourceBusy, "this user has too many file operations on the node");
-        let slot = tokio::time::timeout(limits.queue_timeout, slot).await.map_err(busy)?.map_err(io::Error::other)?;
+        let slot = tokio::time::timeout(limits.queue_timeout, slot).await.map_err(|_| too_many())?;
+        let slot = slot.map_err(io::Error::other)?;
         let request = serde_json::to_vec(&Request { credentials: owner.credentials.clone(), operation })?;
         let (ours, theirs) = net::UnixStream::pair()?;
         if O::IS_BULK {
@@ -206,17 +204,21 @@ impl<O: Operation> Worker<O> {
     /// Receives the descriptors that the worker sends ahead of any frame.
     pub async fn into_descriptors(self) -> io::Result<Vec<OwnedFd>> {
         let socket = self.socket.get_ref();
-        let receive = || {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(worker::sockets::MAX_SOCKETS))];
-            let mut control = RecvAncillaryBuffer::new(&mut space);
-            recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-            match control.drain().next() {
-                Some(RecvAncillaryMessage::ScmRights(descriptors)) => Ok(descriptors.collect()),
-                _ => Err(malformed()),
-            }
-        };
-        socket.async_io(Interest::READABLE, receive).await
+        socket.async_io(Interest::READABLE, || descriptors::receive(socket)).await?.ok_or_else(malformed)
     }
+}
+
+impl Worker<Fetch> {
+    /// Sends another request, after the result of the last. `handles` are from [`Fetch::descriptors`].
+    pub async fn repeat(&mut self, fetch: &Fetch, handles: &[OwnedFd]) -> io::Result<()> {
+        let socket = self.socket.get_ref();
+        socket.async_io(Interest::WRITABLE, || descriptors::send(socket, handles)).await?;
+        self.write(&serde_json::to_vec(fetch)?).await
+    }
+}
+
+pub(super) fn too_many() -> io::Error {
+    io::Error::new(io::ErrorKind::ResourceBusy, "this user has too many file operations on the node")
 }
 
 pub(super) fn malformed() -> io::Error {

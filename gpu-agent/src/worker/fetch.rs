@@ -21,7 +21,7 @@ use super::file_map::FileMap;
 use super::manifest::{Manifest, SEALED_FILE};
 use super::transfer::{INDEX_FILE, is_reserved, unchanged_files};
 use super::work_dir::{Entry, PERMISSIONS, WorkDir};
-use super::{Channel, Class, Operation, remove, work_place};
+use super::{Channel, Class, Operation, descriptors, remove, work_place};
 
 /// Largest piece of a file in one message.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
@@ -51,6 +51,11 @@ impl Fetch {
     fn is_shard(&self) -> bool {
         self.manifest.as_os_str().is_empty()
     }
+
+    /// The handles, as [`Operation::next`] receives them.
+    pub fn descriptors((root, manifest): <Self as Operation>::Handles) -> Vec<OwnedFd> {
+        std::iter::once(root).chain(manifest.map(OwnedFd::from)).collect()
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,6 +68,7 @@ pub enum FetchError {
 impl Operation for Fetch {
     const NAME: &'static str = "fetch";
     const CLASS: Class = Class::Download;
+    const READS_INPUT: bool = true;
     type Handles = (OwnedFd, Option<File>);
     type Output = Result<(), FetchError>;
 
@@ -83,6 +89,12 @@ impl Operation for Fetch {
             piece.file.iter_mut().for_each(|file| file.restored |= unchanged.contains(&file.path));
             channel.send(&piece.encode_to_vec())
         }))
+    }
+
+    fn next(channel: &mut Channel) -> io::Result<Option<(Self, Self::Handles)>> {
+        let mut received = descriptors::receive(channel.input.get_ref())?.into_iter().flatten();
+        let Some(root) = received.next() else { return Ok(None) };
+        Ok(Some((channel.read_json()?, (root, received.next().map(File::from)))))
     }
 }
 

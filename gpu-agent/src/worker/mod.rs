@@ -2,9 +2,10 @@
 //! [`crate::agent::workers`] starts it and enforces its deadline.
 //!
 //! Its standard input is a socket. It reads one [`Request`] as JSON, and writes any number of data frames and a result
-//! frame. It is always the agent's own binary, so the protocol has no versions.
+//! frame. Only [`fetch::Fetch`] may then be asked again. It is always the agent's own binary, so the protocol has no versions.
 
 pub mod access;
+pub mod descriptors;
 mod disposable;
 pub mod fetch;
 mod file_map;
@@ -60,6 +61,11 @@ pub trait Operation: Serialize + DeserializeOwned {
 
     /// Runs with the job's credentials.
     fn run(self, handles: Self::Handles, channel: &mut Channel) -> io::Result<Self::Output>;
+
+    /// Waits for a further request, whose handles the agent has opened. `None` ends the worker.
+    fn next(_: &mut Channel) -> io::Result<Option<(Self, Self::Handles)>> {
+        Ok(None)
+    }
 }
 
 /// Each user has a queue per class, so that a stalled download delays no launch.
@@ -162,6 +168,10 @@ impl Channel {
         Ok(response != [0])
     }
 
+    fn read_json<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        Ok(T::deserialize(&mut serde_json::Deserializer::from_reader(&mut self.input))?)
+    }
+
     fn write_frame(&mut self, tag: u8, payload: &[u8]) -> io::Result<()> {
         self.output.write_all(&[tag])?;
         self.output.write_all(&(payload.len() as u32).to_be_bytes())?;
@@ -173,14 +183,22 @@ fn serve<O: Operation>() -> io::Result<()> {
     prctl::set_name(c"ares-worker")?;
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut channel = Channel { input: BufReader::new(socket.try_clone()?), output: BufWriter::new(socket) };
-    let Request { credentials, operation } =
-        Request::<O>::deserialize(&mut serde_json::Deserializer::from_reader(&mut channel.input))?;
-    let result = operation.open().and_then(|handles| {
+    let Request::<O> { credentials, operation } = channel.read_json()?;
+    let mut result = operation.open().and_then(|handles| {
         confine(&credentials)?;
         operation.run(handles, &mut channel)
     });
-    channel.write_frame(RESULT_FRAME, &serde_json::to_vec(&result.map_err(Error::from))?)?;
-    channel.output.flush()
+    loop {
+        // After an error, the process may still have the agent's privileges.
+        let may_go_on = result.is_ok();
+        channel.write_frame(RESULT_FRAME, &serde_json::to_vec(&result.map_err(Error::from))?)?;
+        channel.output.flush()?;
+        if !may_go_on {
+            return Ok(());
+        }
+        let Some((operation, handles)) = O::next(&mut channel)? else { return Ok(()) };
+        result = operation.run(handles, &mut channel);
+    }
 }
 
 fn confine(credentials: &Credentials) -> io::Result<()> {

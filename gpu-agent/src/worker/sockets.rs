@@ -2,16 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, IoSlice};
-use std::mem::MaybeUninit;
-use std::os::fd::AsFd;
+use std::io;
 
-use rustix::net::{
-    AddressFamily, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags, SocketType, sendmsg, socket_with,
-};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use serde::{Deserialize, Serialize};
 
-use super::{Channel, Class, Operation};
+use super::{Channel, Class, Operation, descriptors};
 use crate::ipc::record::PROC;
 
 pub const MAX_SOCKETS: usize = 32;
@@ -63,12 +59,6 @@ impl Operation for CreateSockets {
     fn run(self, (): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
         let family = if self.ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
         let sockets = (0..self.count).map(|_| socket_with(family, SocketType::STREAM, SocketFlags::NONBLOCK, None));
-        let sockets = sockets.collect::<Result<Vec<_>, _>>()?;
-        let descriptors: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_SOCKETS))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        sendmsg(channel.output.get_ref(), &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
-        Ok(())
+        descriptors::send(channel.output.get_ref(), &sockets.collect::<Result<Vec<_>, _>>()?)
     }
 }

@@ -789,6 +789,7 @@ async fn serve_logs(
         port_guard,
         drain,
         rank_changes,
+        fetch_workers: Default::default(),
     };
     let server = logs::serve(logs, listener, accounts).map_err(Error::io("threads"))?;
     Ok((address, time, server))

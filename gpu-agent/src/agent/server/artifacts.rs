@@ -21,8 +21,9 @@ use vocabulary::removal::{is_everything, is_removed};
 use super::logs::{NodeService, missing};
 use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::data_dir::results::UNSYNCED;
+use crate::agent::fetch_workers::{Download, FetchWorkers, Next};
 use crate::agent::files::trees::stored_dir;
-use crate::agent::workers::{Frame, Owner, Worker};
+use crate::agent::workers::Owner;
 use crate::worker::fetch::{Fetch, FetchError, not_found};
 use crate::worker::manifest;
 
@@ -42,7 +43,7 @@ impl AgentFiles for NodeService {
         self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
         let is_unsynced =
             request.shard.is_none() && block_in_place(|| self.attempts.has_unsynced_results(request.token));
-        let pieces = pieces(self.attempts.clone(), request);
+        let pieces = pieces(self.attempts.clone(), self.fetch_workers.clone(), request);
         Ok(Response::new(if is_unsynced { unsynced(pieces) } else { pieces }))
     }
 
@@ -112,12 +113,12 @@ fn prepare(attempts: &Attempts, request: &FetchFilesRequest) -> Result<Option<(O
 }
 
 /// Reads from the worker only as fast as the client does. Dropping the stream kills the worker.
-fn pieces(attempts: Attempts, request: FetchFilesRequest) -> Pieces {
+fn pieces(attempts: Attempts, pool: FetchWorkers, request: FetchFilesRequest) -> Pieces {
     let start = async move {
         let Some((owner, fetch)) = block_in_place(|| prepare(&attempts, &request))? else { return Ok(None) };
-        attempts.workers().start(&owner, fetch).await.map(Some).map_err(worker_failure)
+        pool.start(attempts.workers(), owner, fetch).await.map(Some).map_err(worker_failure)
     };
-    stream::once(start).map_ok(|worker| stream::try_unfold(worker, next_piece)).try_flatten().boxed()
+    stream::once(start).map_ok(|download| stream::try_unfold(download, next_piece)).try_flatten().boxed()
 }
 
 /// Sends what is there, since it may well be intact, and then fails. Clients show the message of `INTERNAL`.
@@ -130,14 +131,14 @@ fn unsynced(pieces: Pieces) -> Pieces {
     pieces.map_ok(flag).map_err(explain).chain(stream::iter([Err(Status::internal(UNSYNCED))])).boxed()
 }
 
-async fn next_piece(worker: Option<Worker<Fetch>>) -> Result<Option<(FilePiece, Option<Worker<Fetch>>)>, Status> {
-    let Some(mut worker) = worker else { return Ok(None) };
-    match worker.receive().await.map_err(worker_failure)? {
-        Frame::Data(data) => {
+async fn next_piece(download: Option<Download>) -> Result<Option<(FilePiece, Option<Download>)>, Status> {
+    let Some(download) = download else { return Ok(None) };
+    match download.next().await.map_err(worker_failure)? {
+        Next::Piece(data, download) => {
             let piece = FilePiece::decode(Bytes::from(data)).map_err(|error| Status::internal(error.to_string()))?;
-            Ok(Some((piece, Some(worker))))
+            Ok(Some((piece, Some(download))))
         }
-        Frame::Done(result) => result.map(|()| None).map_err(status),
+        Next::End(result) => result.map(|()| None).map_err(status),
     }
 }
 

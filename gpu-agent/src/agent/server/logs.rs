@@ -42,6 +42,7 @@ use super::stdin;
 use crate::agent::data_dir::attempts::{Attempts, is_lock_held};
 use crate::agent::data_dir::io_watchdog::IoRuntime;
 use crate::agent::data_dir::retention::RemovalReason;
+use crate::agent::fetch_workers::FetchWorkers;
 use crate::agent::launch::preflight_policy::Preflight;
 use crate::agent::port_guard::PortGuard;
 use crate::agent::stalls::ActivityMonitor;
@@ -79,6 +80,7 @@ pub struct NodeService {
     pub port_guard: PortGuard,
     pub drain: Drain,
     pub rank_changes: RankChanges,
+    pub fetch_workers: FetchWorkers,
 }
 
 /// The agent's running server, which stops on drop.
