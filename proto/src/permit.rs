@@ -1,16 +1,27 @@
 //! Permits for the output of jobs. A replica signs one for a person who may read it. Agents verify it offline, and
 //! ask the leader only whether its grant was revoked.
 
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use prost::Message;
 use prost::bytes::Bytes;
 use trust::{Ca, Certificate, Role, TlsError, is_signed};
 
-use crate::v1::{Permit, PermitTerms};
+use crate::v1::{Permit, PermitTerms, ReadJobsRequest};
 
 /// How long a permit holds, in ms.
 const PERMIT_TTL_MS: i64 = 10 * 60_000;
+
+/// The permits that were verified last. One permit comes with the calls for many tasks, and a signature takes longer to
+/// verify than such a call to answer.
+static VERIFIED: Mutex<VecDeque<(Ca, Vec<u8>)>> = Mutex::new(VecDeque::new());
+const MAX_VERIFIED: usize = 64;
+
+impl ReadJobsRequest {
+    pub const MAX_JOBS: usize = 128;
+}
 
 /// What the replica signs. Its key signs other things, too.
 fn message(terms: &[u8]) -> Vec<u8> {
@@ -28,10 +39,25 @@ impl Permit {
 
     /// The terms, if a replica of this cluster signed them. They may have expired.
     pub fn verify(&self, ca: Ca) -> Result<PermitTerms, &'static str> {
-        if !is_signed(Role::Replica, ca, &message(&self.terms), &self.signature, &self.certificates) {
+        if !self.is_signed(ca) {
             return Err("the permit was not issued by a replica of this cluster");
         }
         PermitTerms::decode(&self.terms[..]).map_err(|_| "the permit can't be read")
+    }
+
+    fn is_signed(&self, ca: Ca) -> bool {
+        let verified = || VERIFIED.lock().unwrap_or_else(PoisonError::into_inner);
+        let whole = (ca, self.encode_to_vec());
+        if verified().contains(&whole) {
+            return true;
+        }
+        if !is_signed(Role::Replica, ca, &message(&self.terms), &self.signature, &self.certificates) {
+            return false;
+        }
+        let mut verified = verified();
+        verified.truncate(MAX_VERIFIED - 1);
+        verified.push_front(whole);
+        true
     }
 
     /// For how long it still opens the output of this attempt, or why it does not. `now_unix_ms`: the cluster's time.
@@ -103,6 +129,7 @@ mod tests {
             Permit::default(),
         ];
         assert!(permit.left(7, NOW, authority.ca()).is_ok());
+        assert!(permit.left(7, NOW, other.ca()).is_err(), "it was verified for one cluster only");
         for forged in forged {
             for token in [7, 8] {
                 let refused = forged.left(token, NOW, authority.ca()).unwrap_err();

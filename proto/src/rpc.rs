@@ -61,6 +61,7 @@ impl Rpc {
             Rpc::JobsGetJob
             | Rpc::JobsListJobs
             | Rpc::JobsListTasks
+            | Rpc::JobsReadJobs
             | Rpc::JobsSummarizeQueue
             | Rpc::JobsWatchJob
             | Rpc::JobsWhyJob

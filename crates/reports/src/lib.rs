@@ -6,5 +6,6 @@
 pub mod diagnosis;
 pub mod names;
 pub mod overview;
+pub mod readable;
 pub mod replicas;
 pub mod task_table;

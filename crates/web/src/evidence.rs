@@ -63,16 +63,28 @@ pub(crate) async fn task_rows(rpc: &RpcClient, host: &dyn Host, array: &v1::Job)
         let what = "the replica is busy with other tables";
         return Err(error::retry_later(reason::BUSY, what, TABLE_QUEUE_TIMEOUT).into());
     };
+    let fetch_many = |request: v1::ReadJobsRequest| readable_jobs(rpc, host, request);
     let fetch = |id: u64| readable_job(rpc, host, id);
     let clock = Some(Clock::of(&rpc.status().await?));
     let sweep = Sweep::new(array.clone());
-    task_table::read(&sweep, tasks::ranges(array), clock, fetch, &|node: &str| host.agent(node), |_, _| {}).await
+    let connect = |node: &str| host.agent(node);
+    task_table::read(&sweep, tasks::ranges(array), clock, fetch_many, fetch, &connect, |_, _| {}).await
+}
+
+async fn readable_jobs(rpc: &RpcClient, host: &dyn Host, request: v1::ReadJobsRequest) -> Vec<v1::Job> {
+    let request = &request;
+    let reply = rpc.read(|rpc| async move { rpc.jobs().read_jobs(request.clone()).await }).await;
+    reply.into_iter().flat_map(|reply| reply.jobs).filter(|job| !lacks_permit(host, job)).collect()
+}
+
+/// Without a permit, an agent on this host would authorise the call by the replica's account.
+fn lacks_permit(host: &dyn Host, job: &v1::Job) -> bool {
+    host.is_secure() && job.permit.is_none() && !agent::attempts(job).is_empty()
 }
 
 async fn readable_job(rpc: &RpcClient, host: &dyn Host, id: u64) -> Result<v1::Job, Problem> {
     let (job, _) = watch_with_permit(rpc, id).await?;
-    // Without a permit, an agent on this host would authorise the call by the replica's account.
-    if host.is_secure() && job.permit.is_none() && !agent::attempts(&job).is_empty() {
+    if lacks_permit(host, &job) {
         let what = "this replica cannot issue a permit for the job's nodes yet: try another replica";
         return Err(error::refusal(reason::STOPPING, what).into());
     }

@@ -118,6 +118,7 @@ calls! {
     AnyReplica unary summarize_queue(v1::SummarizeQueueRequest) -> v1::QueueSummary = JobsSummarizeQueue;
     AnyReplica unary list_tasks(v1::ListTasksRequest) -> v1::ListTasksReply = JobsListTasks;
     AnyReplica streaming watch_job(v1::WatchJobRequest) -> Streaming<v1::Job> = JobsWatchJob;
+    AnyReplica unary read_jobs(v1::ReadJobsRequest) -> v1::ReadJobsReply = JobsReadJobs;
     AnyReplica unary permit_steps(v1::PermitStepsRequest) -> v1::PermitStepsReply = JobsPermitSteps;
     AnyReplica unary get_overview(v1::GetOverviewRequest) -> v1::Overview = OverviewsGetOverview;
     AnyReplica unary get(v1::GetRequest) -> v1::GetReply = KeyspaceGet;

@@ -29,12 +29,7 @@ impl web::Host for Api {
             return Client::new(vec![self.address()], identity).transport_to_agent(node).ok();
         }
         let state = self.replica.state();
-        let id = state.index.node_by_name.get(node)?;
-        let renamed = super::admin::cluster::renamed_nodes(
-            &state,
-            &super::admin::cluster::hidden_nodes(&state, &self.silent_nodes(&state)),
-        );
-        let address = &state.nodes.get(renamed.get(id).unwrap_or(id))?.value.address;
+        let address = self.agent_addresses(&state)(node)?;
         // Another cluster's agent may have taken the address, and has attempts with the same tokens.
         let identity = Identity::new(&self.cluster, "").ok()?.trusting(self.replica.tls());
         Client::new(Vec::new(), identity).transport_to_agent(address).ok()

@@ -15,6 +15,7 @@ pub(super) mod own_directory;
 mod pagination;
 mod pin_files;
 pub(super) mod planned_starts;
+mod readable;
 mod remove_files;
 pub(super) mod resource_update;
 mod resubmit;
@@ -315,6 +316,11 @@ impl v1::jobs_server::Jobs for Api {
         let (out, stream) = mpsc::channel(WATCH_BUFFER);
         tokio::spawn(watch(self.clone(), person, request, first, applied, out));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+
+    async fn read_jobs(&self, request: Request<v1::ReadJobsRequest>) -> Result<Response<v1::ReadJobsReply>, Status> {
+        let (person, request) = requests::split_caller(request);
+        Ok(Response::new(v1::ReadJobsReply { jobs: self.readable_jobs(person.as_ref(), &request.job_ids).await? }))
     }
 
     async fn permit_steps(

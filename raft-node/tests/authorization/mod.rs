@@ -92,6 +92,7 @@ impl<'a> Caller<'a> {
                 self.send(rpc, v1::SteerJobRequest { request_id, job_id, ..Default::default() }).await
             }
             JobsWatchJob => self.send(rpc, v1::WatchJobRequest::of(job_id, true)).await,
+            JobsReadJobs => self.send(rpc, v1::ReadJobsRequest { job_ids: vec![job_id] }).await,
             JobsPermitSteps => self.send(rpc, v1::PermitStepsRequest { job_id, ..Default::default() }).await,
             JobsRemoveFiles => {
                 let (job_id, paths) = (self.site.ended_job().await, vec![".".to_owned()]);

@@ -49,7 +49,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | EtcdLeaseLeaseGrant | UploadsPut | JobsAwaitRemoval => Access::AtLeast(User),
 
         // With a permit for the output.
-        JobsWatchJob => Access::Readers,
+        JobsWatchJob | JobsReadJobs => Access::Readers,
         JobsCancelJob | JobsCancelTasks | JobsHoldJob | JobsReleaseJob | JobsHoldTasks | JobsReleaseTasks
         | JobsRequeueJob | JobsUpdateJob | LocksKeepAlive | LocksEndSession | LocksAcquire | LocksRelease
         | JobsKillJob | JobsRemoveFiles | JobsPinFiles | EtcdLeaseLeaseRevoke

@@ -192,6 +192,7 @@ fn job() -> v1::Job {
         unstarted_indexes: vec![v1::IndexRange { first: 9, last: 9 }],
         started_clock_ms: 10_000,
         permit: None,
+        node_addresses: Default::default(),
         details_for: "alice, carol".into(),
         is_shared: false,
         ended_clock_ms: 70_000,

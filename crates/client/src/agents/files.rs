@@ -48,7 +48,10 @@ pub async fn source_of_files(
     }
     let token = shard.unwrap_or_default().token;
     let (permit, removed_paths) = (job.permit.clone(), api_model::view::removed_paths(job, token));
-    Ok(Some((Source { job_id: job.id, token, node, address, permit, shard, removed_paths }, Some(remark))))
+    Ok(Some((
+        Source { job_id: job.id, token, node, address, permit, shard, removed_paths, log_end: None },
+        Some(remark),
+    )))
 }
 
 /// The only part of the job's directory that a copy has. `None` if that is all of it.

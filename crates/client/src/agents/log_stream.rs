@@ -3,12 +3,12 @@
 use std::io;
 use std::time::Duration;
 
-use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
 use tokio_stream::{Stream, StreamExt};
 use tonic::Code;
 use vocabulary::pending::PULLING;
 
+use super::log_end::{END_BYTES, read_log};
 use super::printer::Printer;
 use super::source::{OutputSelector, Source, agent_timeout, gone, in_time, is_refusal, readable};
 use crate::connect::calls::known;
@@ -155,7 +155,7 @@ fn absent(job_id: u64, source: &Source, status: Option<tonic::Status>) -> Failur
 
 /// The offset at which the last lines begin: reads a growing part of the end until it holds them.
 async fn last_lines(client: &Client, source: &Source, which: OutputSelector, lines: u32) -> Result<u64, tonic::Status> {
-    let mut tail_bytes = 64 << 10;
+    let mut tail_bytes = END_BYTES;
     loop {
         let (start, bytes) = end_of(client, source, which, tail_bytes).await?;
         let Some(before) = (lines as usize).checked_sub(1) else { return Ok(start + bytes.len() as u64) };
@@ -178,16 +178,12 @@ pub async fn end_of(
     OutputSelector { rank, redirected, step_task: task, .. }: OutputSelector,
     tail_bytes: u64,
 ) -> Result<(u64, Vec<u8>), tonic::Status> {
-    let transport = client
-        .transport_to_agent(&source.address)
-        .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
     let permit = source.permit.clone();
     let request =
         v1::ReadLogRequest { token: source.token, rank, tail_bytes, permit, redirected, task, ..Default::default() };
-    let mut agent = AgentLogsClient::new(transport);
-    let mut chunks = in_time(client, agent.read_log(request)).await?.into_inner();
+    let mut chunks = read_log(client, source, request).await?;
     let (mut start, mut bytes) = (None, Vec::new());
-    while let Some(chunk) = in_time(client, chunks.message()).await? {
+    while let Some(chunk) = in_time(client, chunks.try_next()).await? {
         start.get_or_insert(chunk.offset);
         bytes.extend(chunk.data);
     }
@@ -222,13 +218,9 @@ async fn read(
     printer: &mut Printer,
     offset: &mut u64,
 ) -> Result<CopyProgress, tonic::Status> {
-    let transport = client
-        .transport_to_agent(&source.address)
-        .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
-    let mut agent = AgentLogsClient::new(transport);
     // A followed job may be silent for days.
     let hasty = if request.follow { None } else { Some(client) };
-    let chunks = in_time(client, agent.read_log(request)).await?.into_inner();
+    let chunks = read_log(client, source, request).await?;
     // The node may have pulled an image until now.
     output::clear();
     pass_on(chunks, hasty, offset, |chunk| printer.print_chunk(chunk)).await

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use futures::future::{try_join, try_join_all};
+use futures::future::{Either, try_join, try_join_all};
 use proto::{Client, v1};
 use tokio_stream::StreamExt;
 use vocabulary::Cause;
 use vocabulary::pending::PULLING;
 
+use super::log_end::LogEnd;
 use super::log_stream::{copy, end_of};
 use super::output_files::{PrintedOffsets, copy_with_file};
 use super::source::{OutputSelector, Source, check_rank, gone, has_writers, ranks, source};
@@ -30,8 +31,42 @@ pub async fn stream_job(
     which: OutputSelector,
     files: Option<&PrintedOffsets>,
 ) -> Result<(), Failure> {
+    stream_job_read_ahead(follower, job_id, ReadAhead::default(), which, files).await
+}
+
+/// What was read of a task, together with others, before its turn to be printed.
+#[derive(Default)]
+pub struct ReadAhead {
+    job: Option<v1::Job>,
+    log_end: Option<LogEnd>,
+}
+
+impl ReadAhead {
+    pub async fn of(follower: &Follower, job: Option<v1::Job>, which: OutputSelector) -> Self {
+        let Some(job) = job else { return Self::default() };
+        // Followed tasks are read side by side anyway, and what is known of one that goes on is soon outdated.
+        if which.follow {
+            return Self { job: job.result.is_some().then_some(job), log_end: None };
+        }
+        let log_end = match source(follower, &job, which).await {
+            Ok(Some(source)) => LogEnd::read(&follower.client, &source, which.rank).await,
+            _ => None,
+        };
+        Self { job: Some(job), log_end }
+    }
+}
+
+/// As [`stream_job`], without asking again for what is known.
+pub async fn stream_job_read_ahead(
+    follower: &Follower,
+    job_id: u64,
+    ReadAhead { job, log_end }: ReadAhead,
+    which: OutputSelector,
+    files: Option<&PrintedOffsets>,
+) -> Result<(), Failure> {
     let mut is_read = true;
-    each_attempt(follower, job_id, which, async |job: &v1::Job, source: Source| {
+    each_attempt(follower, job_id, job, which, async |job: &v1::Job, source: Source| {
+        let source = Source { log_end: log_end.clone(), ..source };
         if is_read {
             is_read = match which.all_ranks && has_writers(job) {
                 true => copy_all(follower, job, which, files).await?,
@@ -44,10 +79,11 @@ pub async fn stream_job(
 }
 
 /// Calls `take` for the newest attempt; with `follow` also for all later ones, until the job has ended or `take` returns
-/// false.
+/// false. `read` is the job with a permit, if the caller has it.
 pub async fn each_attempt(
     follower: &Follower,
     job_id: u64,
+    mut read: Option<v1::Job>,
     which: OutputSelector,
     mut take: impl AsyncFnMut(&v1::Job, Source) -> Result<bool, Failure>,
 ) -> Result<(), Failure> {
@@ -57,7 +93,10 @@ pub async fn each_attempt(
     let task = which.task.map(|task| format!("{task}: ")).unwrap_or_default();
     loop {
         let watch = async |client: Client| client.watch_job(v1::WatchJobRequest::of(job_id, true)).await;
-        let mut updates = follower.call(job_id, watch).await.map_err(|error| known(error, job_id))?;
+        let mut updates = match read.take() {
+            Some(job) => Either::Left(tokio_stream::once(Ok(job))),
+            None => Either::Right(follower.call(job_id, watch).await.map_err(|error| known(error, job_id))?),
+        };
         while let Some(Ok(job)) = updates.next().await {
             check_rank(&job, which.rank)?;
             // The last attempt of an ended job is reported as the job's end.

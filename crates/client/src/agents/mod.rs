@@ -4,6 +4,7 @@
 pub(crate) mod files;
 pub mod forward;
 pub(crate) mod input;
+pub(crate) mod log_end;
 pub(crate) mod log_stream;
 pub(crate) mod logs;
 pub(crate) mod output_files;
@@ -12,6 +13,7 @@ mod printer;
 pub mod signal;
 pub mod source;
 pub mod srun_steps;
+pub mod step_access;
 pub mod step_requests;
 pub(crate) mod step_tasks;
 pub mod steps;

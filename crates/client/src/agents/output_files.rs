@@ -10,10 +10,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use job_runtime::output_pattern::pattern_letters;
-use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
+use tokio_stream::StreamExt;
 use tonic::{Code, Status};
 
+use super::log_end::read_log;
 use super::log_stream::{copy, is_live};
 use super::printer::Printer;
 use super::source::{OutputSelector, Source, in_time};
@@ -72,11 +73,9 @@ impl OutputFiles {
 }
 
 /// The first bytes of a rank's log.
-async fn begin_of(client: &Client, address: &str, request: v1::ReadLogRequest) -> Result<Vec<u8>, Status> {
-    let transport = client.transport_to_agent(address).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let mut agent = AgentLogsClient::new(transport);
-    let mut chunks = in_time(client, agent.read_log(request)).await?.into_inner();
-    let first = in_time(client, chunks.message()).await?;
+async fn begin_of(client: &Client, source: &Source, request: v1::ReadLogRequest) -> Result<Vec<u8>, Status> {
+    let mut chunks = read_log(client, source, request).await?;
+    let first = in_time(client, chunks.try_next()).await?;
     Ok(first.filter(|chunk| chunk.offset == 0).map(|chunk| chunk.data.to_vec()).unwrap_or_default())
 }
 
@@ -86,7 +85,7 @@ async fn named(follower: &Follower, source: &Source, files: &v1::Attached, rank:
     loop {
         let request =
             v1::ReadLogRequest { token: source.token, rank, permit: source.permit.clone(), ..Default::default() };
-        let log = begin_of(&follower.client, &source.address, request).await;
+        let log = begin_of(&follower.client, source, request).await;
         let may_come = log.as_ref().err().is_none_or(|status| status.code() == Code::NotFound);
         let log = log.unwrap_or_default();
         let named = OutputFiles::read(&log, files);

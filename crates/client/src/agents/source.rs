@@ -5,6 +5,7 @@ use std::time::Duration;
 use proto::{Client, Error, v1};
 use tonic::Code;
 
+use super::log_end::LogEnd;
 use crate::connect::calls::named;
 use crate::connect::follow::Follower;
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
@@ -55,6 +56,8 @@ pub struct Source {
     pub shard: Option<v1::ShardId>,
     /// The agent may still have these, and must not send them.
     pub removed_paths: Vec<String>,
+    /// What was read ahead of the attempt's output.
+    pub log_end: Option<LogEnd>,
 }
 
 /// The job as it is now, with a permit for its output.
@@ -67,6 +70,11 @@ pub async fn readable(client: &Client, job_id: u64) -> Result<v1::Job, Error> {
         // The replica stopped just then: the next call may reach another one.
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Many jobs with permits, for [`reports::readable::batches`].
+pub async fn readable_jobs(client: &Client, request: v1::ReadJobsRequest) -> Vec<v1::Job> {
+    client.read_jobs(request).await.map(|reply| reply.jobs).unwrap_or_default()
 }
 
 pub fn check_rank(job: &v1::Job, rank: u32) -> Result<(), Failure> {
@@ -109,6 +117,7 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: OutputSelector) -
         permit: job.permit.clone(),
         shard: None,
         removed_paths: api_model::view::removed_paths(job, token),
+        log_end: None,
     };
     let live = which.attempt.is_none_or(|attempt| attempt == job.attempt) && job.token != 0;
     if live
@@ -135,6 +144,9 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: OutputSelector) -
     let Some(node) = past.nodes.get(at) else { return Ok(None) };
     if proto::abroad::is_abroad(node) {
         return Ok(Some(of(past.token, node, proto::abroad::address(job.id, at))));
+    }
+    if let Some(address) = job.node_addresses.get(node) {
+        return Ok(Some(of(past.token, node, address.clone())));
     }
     let list = async |client: Client| client.list_nodes(named([node])).await;
     let nodes = follower.call(job.id, list).await?.nodes;

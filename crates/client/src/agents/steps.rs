@@ -159,7 +159,7 @@ pub async fn on_terminal(
     console: &mut Console,
 ) -> Result<Option<SessionEnd>, Failure> {
     let mut left = None;
-    each_attempt(follower, job_id, which, async |job: &v1::Job, source: Source| {
+    each_attempt(follower, job_id, None, which, async |job: &v1::Job, source: Source| {
         match run_session(follower, source.clone(), which.rank, What::Step(0), console).await? {
             SessionEnd::Ended(_) => {}
             // It ended before the call.
@@ -200,10 +200,10 @@ pub async fn run_session(
         is_terminating: false,
         unknown_since: None,
         follower,
+        permit: source.permit.clone().filter(v1::Permit::opens_steps),
         source,
         rank,
         what,
-        permit: None,
         has_begun: false,
         is_open: false,
         had: 0,

@@ -1,6 +1,7 @@
 //! Fetches the tasks of an array, and the end of their output from its agent.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use api_model::sweep::Sweep;
 use api_model::tasks::Task;
 use api_model::view::{Clock, Ran, TaskRow};
 use futures::{StreamExt, stream};
+use proto::client::Transport;
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{abroad, v1};
 use tonic::{Code, Status};
@@ -15,6 +17,7 @@ use vocabulary::{JobState, Verdict};
 
 use super::values;
 use crate::diagnosis::{Connect, fetch_report};
+use crate::readable;
 
 const MAX_CONCURRENT_TASKS: usize = 32;
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,31 +29,34 @@ const LONG_LINE_CHARS: usize = 200;
 
 /// The rows of the tasks with these `indexes`, in order.
 ///
-/// `fetch` returns a job with a permit for its output. `report` gets the numbers of finished and of all rows.
-pub async fn read<E, F: Future<Output = Result<v1::Job, E>>>(
+/// `fetch_many` is as in [`readable::batches`], and `fetch` returns one job with a permit for its output. `report` gets
+/// the numbers of finished and of all rows.
+pub async fn read<E, M: Future<Output = Vec<v1::Job>>, F: Future<Output = Result<v1::Job, E>>>(
     sweep: &Sweep,
     indexes: &[v1::IndexRange],
     clock: Option<Clock>,
+    fetch_many: impl Fn(v1::ReadJobsRequest) -> M,
     fetch: impl Fn(u64) -> F,
     connect: Connect<'_>,
     mut report: impl FnMut(usize, usize),
 ) -> Result<Vec<TaskRow>, E> {
     let tasks: Vec<Task> = sweep.tasks(indexes).collect();
     let mut rows = pending_rows(sweep.array(), &tasks);
-    let started: Vec<(usize, u64)> = tasks
-        .iter()
-        .enumerate()
-        .filter(|(_, task)| !sweep.is_unstarted(**task))
-        .map(|(at, task)| (at, task.id))
-        .collect();
-    let (agents, fetch) = (&Agents { connect, unreachable: Mutex::default() }, &fetch);
+    let started: Vec<usize> = (0..tasks.len()).filter(|at| !sweep.is_unstarted(tasks[*at])).collect();
+    let started_tasks: Vec<Task> = started.iter().map(|at| tasks[*at]).collect();
+    let agents = &Agents { connect, known: Mutex::default() };
+    let fetch = &fetch;
     let mut left = started.len();
-    let results = stream::iter(started).map(|(at, id)| async move {
-        let job = fetch(id).await?;
+    let jobs = readable::batches(started_tasks.into_iter(), fetch_many).flat_map(stream::iter);
+    let results = jobs.zip(stream::iter(started)).map(|((task, job), at)| async move {
+        let job = match job {
+            Some(job) => job,
+            None => fetch(task.id).await?,
+        };
         let lines = agents.last_lines(&job).await;
         Ok((at, job, lines))
     });
-    let mut results = results.buffer_unordered(MAX_CONCURRENT_TASKS);
+    let mut results = pin!(results.buffer_unordered(MAX_CONCURRENT_TASKS));
     while let Some(result) = results.next().await {
         let (at, job, lines) = result?;
         complete(&mut rows[at], job, clock, lines);
@@ -116,8 +122,8 @@ fn last_values(lines: &[String]) -> values::Values {
 
 struct Agents<'a> {
     connect: Connect<'a>,
-    /// The error of each node that has not responded, so that its other tasks do not wait too.
-    unreachable: Mutex<BTreeMap<String, String>>,
+    /// Each node's connection, or its error once it has not responded, so that its other tasks do not wait too.
+    known: Mutex<BTreeMap<String, Result<Option<Transport>, String>>>,
 }
 
 /// The token of the job's newest attempt and the node of its first rank, if that has started.
@@ -130,18 +136,27 @@ fn newest_output(job: &v1::Job) -> Option<(u64, &str)> {
 }
 
 impl Agents<'_> {
-    fn unreachable(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.unreachable.lock().unwrap_or_else(PoisonError::into_inner)
+    fn known(&self) -> MutexGuard<'_, BTreeMap<String, Result<Option<Transport>, String>>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn transport(&self, job_id: u64, node: &str) -> Result<Option<Transport>, String> {
+        if let Some(known) = self.known().get(node) {
+            return known.clone();
+        }
+        // The address of a partner's node names the job too.
+        if abroad::is_abroad(node) {
+            return Ok((self.connect)(&abroad::address(job_id, 0)));
+        }
+        let transport = (self.connect)(node);
+        self.known().insert(node.to_owned(), Ok(transport.clone()));
+        Ok(transport)
     }
 
     /// The newest first, without empty ones.
     async fn last_lines(&self, job: &v1::Job) -> Result<Vec<String>, String> {
         let Some((token, node)) = newest_output(job) else { return Ok(Vec::new()) };
-        if let Some(error) = self.unreachable().get(node) {
-            return Err(error.clone());
-        }
-        let address = if abroad::is_abroad(node) { abroad::address(job.id, 0) } else { node.to_owned() };
-        let agent = (self.connect)(&address).map(AgentLogsClient::new);
+        let agent = self.transport(job.id, node)?.map(AgentLogsClient::new);
         let request = v1::ReadLogRequest {
             token,
             permit: job.permit.clone(),
@@ -158,7 +173,7 @@ impl Agents<'_> {
             Err(status) => {
                 let error = format!("node {node}: {}", status.message());
                 if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
-                    self.unreachable().insert(node.to_owned(), error.clone());
+                    self.known().insert(node.to_owned(), Err(error.clone()));
                 }
                 Err(error)
             }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use api_model::job_name;
 use api_model::request::{Input, RankVariables};
+use client::agents::step_access::StepAccess;
 use client::agents::step_requests::next_srun_step;
 use client::connect::calls::cancel;
 use client::connect::follow::Follower;
@@ -207,7 +208,8 @@ fn in_job(line: &Line, job_id: u64, global: &Global) -> Result<ExitCode, SlurmEr
     // The first node counts the steps. An srun there reads the counter itself.
     let number = match &job {
         Some(job) if own_rank != Some(0) => {
-            runtime()?.block_on(next_srun_step(&Follower::new(&client(global)?, global).answered(), job))
+            let follower = Follower::new(&client(global)?, global).answered();
+            runtime()?.block_on(async { next_srun_step(&follower, &StepAccess::ask(&follower, job).await.ok()?).await })
         }
         _ => None,
     };
@@ -380,6 +382,7 @@ fn step(
         is_visitor: false,
         names_job: line.has("jobid"),
         is_recorded: true,
+        access: None,
         ends_together: line.value("kill-on-bad-exit").is_some_and(|value| value != "0"),
         exit_wait: line.number("wait")?.filter(|wait| *wait > 0).map(|wait| Duration::from_secs(wait.into())),
         limit: limit.filter(|limit| !limit.is_zero()),
@@ -522,7 +525,8 @@ async fn run_within(
         let cores = compress_counts(&job.parts.iter().map(|part| part.cores).collect::<Vec<_>>());
         eprintln!("srun: jobid {job_id}: nodes({}):`{nodes}', cpu counts: {cores}", job.parts.len());
     }
-    let holder = Holder::keep(job_id)?;
+    let access = StepAccess::ask(follower, &job).await?;
+    let holder = Holder::keep(job_id, &access)?;
     let submitted = spec.body.iter().flat_map(|body| &body.env).filter(|(name, _)| name.starts_with("SLURM_"));
     let mut submitted: BTreeMap<String, String> =
         submitted.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -530,7 +534,8 @@ async fn run_within(
     let line = of_step(line, &submitted);
     let layout = wanted(&line, job.parts.len())?;
     let places = with_default_gpus(places_of(&job, None), &layout, Some(&job), |name| submitted.get(name).cloned());
-    let mut step = step(&line, layout, (job_id, next_srun_step(follower, &job).await), &places)?;
+    let mut step = step(&line, layout, (job_id, next_srun_step(follower, &access).await), &places)?;
+    step.access = Some(access);
     step.name.clone_from(&spec.name);
     step.env.extend(submitted);
     step.env.extend(site_variables(&job, spec));

@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
+use client::agents::step_access::StepAccess;
 use client::agents::steps::exec_command;
 use client::connect::follow::Follower;
 use client::connect::{client, runtime};
@@ -24,7 +25,8 @@ use crate::query::lookup;
 pub const HOLDS: &str = r#"#!/bin/sh
 # This script holds the job's machines while srun runs its tasks there.
 pipe=$ARES_ATTEMPT_DIR/work/.srun-pipe
-mkdir -p "${pipe%/*}" && mkfifo "$pipe" 2>/dev/null
+[ -d "${pipe%/*}" ] || mkdir -p "${pipe%/*}"
+[ -p "$pipe" ] || mkfifo "$pipe" 2>/dev/null
 exec 4<>"$pipe"
 timeout 60 dd bs=1 count=1 <&4 >/dev/null 2>&1 || { echo "srun has left before its job began."; exit 1; }
 exec 3<"$pipe" 4<&-
@@ -34,15 +36,16 @@ exit "${code:-1}"
 "#;
 /// The script that writes to that pipe.
 const TELLS: &str = r#"pipe=$ARES_ATTEMPT_DIR/work/.srun-pipe
-mkdir -p "${pipe%/*}" && mkfifo "$pipe"
+[ -p "$pipe" ] || { mkdir -p "${pipe%/*}" && mkfifo "$pipe"; }
 exec cat >"$pipe""#;
 
 /// Keeps a job that runs [`HOLDS`] from ending.
 pub struct Holder(Child);
 
 impl Holder {
-    pub fn keep(job_id: u64) -> io::Result<Self> {
+    pub fn keep(job_id: u64, access: &StepAccess) -> io::Result<Self> {
         let mut command = exec_command(job_id, 0);
+        access.hand_to(&mut command, 0);
         // Ctrl-C is for the tasks.
         command.args(["--", "sh", "-c", TELLS]).process_group(0);
         // It waits out an outage, as the tasks do.

@@ -12,6 +12,7 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::Duration;
 
+use client::agents::step_access::StepAccess;
 use client::agents::steps::exec_command;
 use client::process::terminal::is_in_front;
 use job_runtime::node_defaults::NodeDefaults;
@@ -89,6 +90,8 @@ pub struct Step {
     pub name: String,
     /// The shim of srun's own node, inside a job.
     pub shim: Option<ShimSocket>,
+    /// For the proxies, if srun has just asked for it. Otherwise each asks the cluster itself.
+    pub access: Option<StepAccess>,
     /// What the tasks on that node inherit. It is read before srun changes its own signal handlers.
     pub process: ProcessState,
     pub command: Vec<String>,
@@ -368,6 +371,9 @@ impl Step {
         }
         let mode = if self.buffers_lines { LINE_BUFFERED } else { "1" };
         command.envs(&self.env).envs(&own).env(STANDS_IN, mode).arg("--").args(self.argv(task));
+        if let Some(access) = &self.access {
+            access.hand_to(&mut command, task.part.place.rank);
+        }
         Ok(command)
     }
 

@@ -509,6 +509,15 @@ impl Api {
         self.board.context().map(|context| context.inventory().clone()).unwrap_or_default()
     }
 
+    /// Looks up the address of a node's agent, also by a name that the node had before.
+    pub(crate) fn agent_addresses<'a>(&self, state: &'a State) -> impl Fn(&str) -> Option<&'a str> + use<'a> {
+        let renamed = renamed_nodes(state, &hidden_nodes(state, &self.silent_nodes(state)));
+        move |name| {
+            let id = state.index.node_by_name.get(name)?;
+            Some(state.nodes.get(renamed.get(id).unwrap_or(id))?.value.address.as_str())
+        }
+    }
+
     /// Finds a node on the leader, whose state is the newest; NOT_LEADER elsewhere.
     pub(super) fn node_by_name(&self, name: &str) -> Result<NodeId, Status> {
         self.context()?;

@@ -20,6 +20,9 @@ use crate::auth::authenticate::Person;
 /// Minimum interval between audit records for the same reader and job.
 const READ_AUDIT_INTERVAL: Duration = Duration::from_secs(3_600);
 
+/// The attempts in a permit for several jobs. Every request to an agent carries all of them.
+const MAX_SHARED_TOKENS: usize = 256;
+
 /// When each read of another user's job output was last audited.
 #[derive(Clone, Default)]
 pub(crate) struct AuditedReads(Arc<Mutex<BTreeMap<(String, JobId), Instant>>>);
@@ -77,6 +80,20 @@ impl Api {
         Ok(v1::Job { permit: self.permit(&job, false, reader_grant(person, &job))?, ..job })
     }
 
+    /// Gives each job a permit for its output, after [`Api::check_reader`]. Jobs that are read by the same right share one.
+    pub(crate) fn add_shared_permits(&self, reader: &Person, jobs: &mut [v1::Job]) -> Result<(), Status> {
+        let grant_of = |job: &v1::Job| lasting(reader_grant(reader, job), job);
+        for jobs in jobs.chunk_by_mut(|one, next| grant_of(one) == grant_of(next)) {
+            let most_attempts = jobs.iter().map(|job| job.attempts.len() + 1).max().unwrap_or(1);
+            for jobs in jobs.chunks_mut((MAX_SHARED_TOKENS / most_attempts).max(1)) {
+                let tokens = jobs.iter().flat_map(tokens_of).collect();
+                let permit = self.permit_of(tokens, false, Some(grant_of(&jobs[0])))?;
+                jobs.iter_mut().for_each(|job| job.permit.clone_from(&permit));
+            }
+        }
+        Ok(())
+    }
+
     /// A permit for the job's steps. Steps have all the access of the job's user, so operators and tenant owners may
     /// only list and signal them. Admins may also run them, since they could create a token for that user anyway.
     pub(crate) async fn permit_for_steps(
@@ -116,12 +133,8 @@ impl Api {
     }
 
     /// Signs a permit for the job's attempts; `None` in an open cluster.
-    fn permit(&self, job: &v1::Job, steps: bool, mut grant: v1::Grant) -> Result<Option<v1::Permit>, Status> {
-        // A job's own steps end with its attempt, and must last through the grace period.
-        if grant.attempt == job.token {
-            grant.attempt = 0;
-        }
-        self.permit_of(tokens_of(job), steps, Some(grant))
+    fn permit(&self, job: &v1::Job, steps: bool, grant: v1::Grant) -> Result<Option<v1::Permit>, Status> {
+        self.permit_of(tokens_of(job), steps, Some(lasting(grant, job)))
     }
 
     /// Refuses what an agent would refuse, for a call that this replica relays.
@@ -190,6 +203,14 @@ impl Api {
 
 fn tokens_of(job: &v1::Job) -> Vec<u64> {
     job.attempts.iter().map(|attempt| attempt.token).chain([job.token]).filter(|token| *token != 0).collect()
+}
+
+/// A job's own steps end with its attempt, and must last through the grace period.
+fn lasting(mut grant: v1::Grant, job: &v1::Job) -> v1::Grant {
+    if grant.attempt == job.token {
+        grant.attempt = 0;
+    }
+    grant
 }
 
 /// The right by which a person has access to a job. Agents end that access when it is revoked.

@@ -12,6 +12,7 @@ use proto::v1::step_call::What;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::agents::source::Source;
+use crate::agents::step_access::StepAccess;
 use crate::agents::steps::{SessionEnd, conclude, current, run_session, running};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
@@ -92,7 +93,10 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let mut fatal_signal = 0;
     let outcome = runtime()?.block_on(async {
         let job_id = job.resolve(&follower.client).await?;
-        let source = running(&follower, job_id, rank).await?;
+        let source = match StepAccess::handed(job_id, rank) {
+            Some(source) => source,
+            None => running(&follower, job_id, rank).await?,
+        };
         if all_ranks {
             return run_on_all_ranks(&follower, source, &start).await;
         }

@@ -7,11 +7,12 @@ use api_model::sweep::Sweep;
 use api_model::tasks::Task;
 use futures::stream::{self, StreamExt};
 use proto::v1;
+use reports::readable;
 
 use crate::agents::log_stream::fetch_job;
-use crate::agents::logs::{has_not_started, stream_job};
+use crate::agents::logs::{ReadAhead, has_not_started, stream_job, stream_job_read_ahead};
 use crate::agents::output_files::{PrintedOffsets, unread};
-use crate::agents::source::{OutputSelector, check_rank, has_writers};
+use crate::agents::source::{OutputSelector, check_rank, has_writers, readable_jobs};
 use crate::agents::step_tasks::TaskSelector;
 use crate::array::{difference, indexes, intersection, join, never_started, unstarted, without};
 use crate::commands::services;
@@ -63,6 +64,8 @@ pub struct Args {
 
 /// Tasks that are followed at a time; the output of further ones comes when some have ended.
 const MAX_FOLLOWED_TASKS: usize = 128;
+/// Logs that are read ahead at a time.
+const MAX_CONCURRENT_READS: usize = 64;
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let follower = Follower::new(&client(&global)?, &global);
@@ -137,12 +140,20 @@ async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange]
     let there = named.iter().flat_map(|range| without(*range, &absent)).flat_map(|range| range.first..=range.last);
     let there = there.filter_map(|index| sweep.task(index));
     let printed = &PrintedOffsets::default();
-    let one = |Task { id, array, index, is_lone }| {
+    let batches = readable::batches(there, |request| readable_jobs(&follower.client, request));
+    // A whole batch is read before any of it is printed: calls that wait unread would use up their connection's window.
+    let batches = batches.then(|batch| {
+        let reads =
+            stream::iter(batch).map(|(task, job)| async move { (task, ReadAhead::of(follower, job, which).await) });
+        reads.buffered(MAX_CONCURRENT_READS).collect::<Vec<_>>()
+    });
+    let one = |(Task { id, array, index, is_lone }, ahead)| {
         let task = Some(if is_lone { JobRef::from_id(id) } else { JobRef::from_id(array).task(index) });
-        async move { (index, stream_job(follower, id, OutputSelector { task, ..which }, Some(printed)).await) }
+        let which = OutputSelector { task, ..which };
+        async move { (index, stream_job_read_ahead(follower, id, ahead, which, Some(printed)).await) }
     };
-    let mut ends =
-        pin!(stream::iter(there).map(one).buffer_unordered(if which.follow { MAX_FOLLOWED_TASKS } else { 1 }));
+    let at_a_time = if which.follow { MAX_FOLLOWED_TASKS } else { 1 };
+    let mut ends = pin!(batches.flat_map(stream::iter).map(one).buffer_unordered(at_a_time));
     let (mut silent, mut code, mut is_printed) = (intersection(named, &absent), None, false);
     while let Some((index, ended)) = ends.next().await {
         match ended {

@@ -8,7 +8,7 @@ use api_model::view::{self, Clock, TaskRow};
 use proto::{Client, v1};
 use reports::task_table::{self, Column, Field, Order};
 
-use crate::agents::source::{connect_by_name, readable};
+use crate::agents::source::{connect_by_name, readable, readable_jobs};
 use crate::array::{self, indexes, join};
 use crate::connect::calls::known;
 use crate::exit::{Failure, NOT_ALLOWED, Outcome, UNAVAILABLE};
@@ -79,7 +79,8 @@ async fn read(client: &Client, sweep: &Sweep, indexes: &[v1::IndexRange]) -> Res
     let fetch = |id| async move { readable(client, id).await.map_err(|error| known(error, id)) };
     let mut progress = Progress::new();
     let report = |done: usize, all: usize| progress.now_and_then(|| bar(done as u64, all as u64, "tasks"));
-    task_table::read(sweep, indexes, Clock::ask(client).await, fetch, &connect, report).await
+    let fetch_many = |request| readable_jobs(client, request);
+    task_table::read(sweep, indexes, Clock::ask(client).await, fetch_many, fetch, &connect, report).await
 }
 
 fn no_column(error: &str) -> Failure {

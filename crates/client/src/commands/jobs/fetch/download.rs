@@ -355,6 +355,7 @@ mod tests {
             permit: None,
             shard: None,
             removed_paths: Vec::new(),
+            log_end: None,
         };
         let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::default());
         let to = tempfile::tempdir().unwrap();

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::pin::pin;
 use std::process::ExitCode;
 
 use api_model::sweep::Sweep;
@@ -10,11 +11,13 @@ use api_model::tasks::Task;
 use api_model::view::removed_paths;
 use futures::{StreamExt, stream};
 use proto::v1;
+use reports::readable;
 use vocabulary::JobState;
 use vocabulary::removal::{is_everything, is_removed};
 
 use super::download::{self, Event};
 use super::{Copies, Fetch, listed, not_started, working_directory};
+use crate::agents::source::readable_jobs;
 use crate::array::{check_task_count, indexes, join};
 use crate::exit::{Failure, NOT_FOUND, Outcome, UNAVAILABLE, reports_json, sentence};
 use crate::output::Row;
@@ -40,15 +43,18 @@ pub(super) async fn run(fetch: &Fetch, array: &v1::Job, selected: &[v1::IndexRan
     let sweep = &Sweep::new(job_with_reruns(&fetch.follower.client, array.id).await?);
     let all: Vec<Task> = sweep.tasks(selected).collect();
     let unreachable = &RefCell::default();
-    let results = stream::iter(&all).map(|&task| async move {
+    let started = all.iter().copied().filter(|task| !sweep.is_unstarted(*task));
+    let started = readable::batches(started, |request| readable_jobs(&fetch.follower.client, request));
+    let unstarted = all.iter().filter(|task| sweep.is_unstarted(**task)).map(|task| (*task, None));
+    let results = started.flat_map(stream::iter).chain(stream::iter(unstarted)).map(|(task, job)| async move {
         let mut fetched = Fetched::default();
         let result = match sweep.is_unstarted(task) {
             true => Err(not_started(&task.label(), JobState::Pending.name())),
-            false => fetch_task(fetch, task, unreachable, &mut fetched).await,
+            false => fetch_task(fetch, task, job, unreachable, &mut fetched).await,
         };
         (task, fetched, result)
     });
-    let mut results = results.buffer_unordered(MAX_CONCURRENT_TASKS);
+    let mut results = pin!(results.buffer_unordered(MAX_CONCURRENT_TASKS));
     let (mut done, mut progress) = (BTreeMap::new(), Progress::new());
     while let Some((task, fetched, result)) = results.next().await {
         done.insert(task.index, (task, fetched, result));
@@ -88,11 +94,15 @@ pub(super) async fn run(fetch: &Fetch, array: &v1::Job, selected: &[v1::IndexRan
 async fn fetch_task(
     fetch: &Fetch,
     task: Task,
+    job: Option<v1::Job>,
     unreachable: &RefCell<BTreeSet<String>>,
     fetched: &mut Fetched,
 ) -> Result<(), Failure> {
     let (client, directory) = (&fetch.follower.client, PathBuf::from(task.index.to_string()));
-    let job = fetch.job(task.id).await?;
+    let job = match job {
+        Some(job) => job,
+        None => fetch.job(task.id).await?,
+    };
     let removed = removed_paths(&job, job.attempts.last().map_or(0, |attempt| attempt.token));
     let wanted: Vec<_> = fetch.wanted.iter().filter(|it| !is_removed(&removed, it.literal().path)).cloned().collect();
     fetched.is_removed = is_everything(&removed) || wanted.is_empty() && !fetch.wanted.is_empty();
