@@ -44,8 +44,8 @@ class Cluster(harness.Cluster):
     # Some figures time a wait.
     interval = 0.02
 
-    def __init__(self, replicas: int = 3, agents: int = AGENTS, is_secure: bool = False) -> None:
-        super().__init__(Path(tempfile.mkdtemp(prefix="ares-figures-")), ARES, dict(os.environ))
+    def __init__(self, replicas: int = 3, agents: int = AGENTS, is_secure: bool = False, binary: str = ARES) -> None:
+        super().__init__(Path(tempfile.mkdtemp(prefix="ares-figures-")), binary, dict(os.environ))
         self.replica_count, self.agent_count, self.is_secure = replicas, agents, is_secure
 
     def start(self) -> None:
