@@ -26,8 +26,8 @@ def enter_network_namespace() -> None:
     if IN_NAMESPACE not in os.environ:
         os.execvpe("unshare", ["unshare", "--net", *own_command()], os.environ | {IN_NAMESPACE: "1"})
     # Slurm resolves no address on a machine that has only a loopback interface.
-    ip("link set lo up", "link add a type veth peer name b", "addr add 192.0.2.1/24 dev a")
-    ip("link set a up", "link set b up")
+    ip("link set lo up", "link add left type veth peer name right", "addr add 192.0.2.1/24 dev left")
+    ip("link set left up", "link set right up")
 
 
 def main() -> None:
