@@ -23,6 +23,8 @@ use super::revocations::Revocations;
 /// Four for each rank of the fullest node.
 const MAX_CALLS_PER_USER: usize = 4_096;
 const MAX_BYTES_PER_USER: usize = 64 << 20;
+/// What a client may send before it must hear from the agent. Piped input then fills 1 Gbit/s at a round trip of 20 ms.
+pub const WINDOW_BYTES: u32 = 4 << 20;
 
 pub struct Admission {
     /// `None` in an open cluster.
@@ -38,7 +40,7 @@ impl Admission {
         Arc::new(Self {
             tls,
             time,
-            calls: Calls::new(MAX_CALLS_PER_USER, MAX_BYTES_PER_USER),
+            calls: Calls::new(MAX_CALLS_PER_USER, MAX_BYTES_PER_USER).with_window(WINDOW_BYTES as usize),
             turns: Quota::new(1),
             revocations,
         })

@@ -41,9 +41,11 @@ impl AgentFiles for NodeService {
         let caller = request.extensions().get::<PeerInfo>().cloned();
         let request = request.into_inner();
         self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
-        let is_unsynced =
-            request.shard.is_none() && block_in_place(|| self.attempts.has_unsynced_results(request.token));
-        let pieces = pieces(self.attempts.clone(), self.fetch_workers.clone(), request);
+        let (is_unsynced, prepared) = block_in_place(|| {
+            let is_unsynced = request.shard.is_none() && self.attempts.has_unsynced_results(request.token);
+            (is_unsynced, prepare(&self.attempts, &request))
+        });
+        let pieces = pieces(self.attempts.clone(), self.fetch_workers.clone(), prepared);
         Ok(Response::new(if is_unsynced { unsynced(pieces) } else { pieces }))
     }
 
@@ -113,9 +115,9 @@ fn prepare(attempts: &Attempts, request: &FetchFilesRequest) -> Result<Option<(O
 }
 
 /// Reads from the worker only as fast as the client does. Dropping the stream kills the worker.
-fn pieces(attempts: Attempts, pool: FetchWorkers, request: FetchFilesRequest) -> Pieces {
+fn pieces(attempts: Attempts, pool: FetchWorkers, prepared: Result<Option<(Owner, Fetch)>, Status>) -> Pieces {
     let start = async move {
-        let Some((owner, fetch)) = block_in_place(|| prepare(&attempts, &request))? else { return Ok(None) };
+        let Some((owner, fetch)) = prepared? else { return Ok(None) };
         pool.start(attempts.workers(), owner, fetch).await.map(Some).map_err(worker_failure)
     };
     stream::once(start).map_ok(|download| stream::try_unfold(download, next_piece)).try_flatten().boxed()

@@ -18,8 +18,8 @@ use proto::v1::agent_logs_server::{AgentLogs, AgentLogsServer};
 use proto::v1::agent_steps_server::AgentStepsServer;
 use proto::v1::agent_trees_server::AgentTreesServer;
 use proto::v1::{
-    IdentifyReply, IdentifyRequest, InputPiece, InputWanted, LogChunk, MeasureReply, MeasureRequest, Permit,
-    ReadLogRequest,
+    IdentifyReply, IdentifyRequest, InputPiece, InputWanted, LogChunk, MeasureReply, MeasureRequest, OutputTime,
+    Permit, RankReport, ReadLogRequest,
 };
 use proto::{error, reason};
 use rustix::fs::{OFlags, SeekFrom, seek};
@@ -31,7 +31,7 @@ use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status, Streaming};
 use trust::{AllowedAccounts, PeerInfo};
 
-use super::admission::Admission;
+use super::admission::{Admission, WINDOW_BYTES};
 use super::authorization::Authorizer;
 use super::drain::Drain;
 use super::live_usage::UsageMeter;
@@ -104,7 +104,10 @@ pub fn serve(service: NodeService, listener: TcpListener, allowed: AllowedAccoun
         .add_service(AgentTreesServer::from_arc(service.clone()))
         .add_service(AgentStepsServer::from_arc(service))
         .prepare();
-    let serving = server::builder(KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL).serve_with_incoming(
+    let server = server::builder(KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES);
+    let serving = server.serve_with_incoming(
         tower::service_fn(move |request| admission.clone().respond(routes.clone(), request)),
         server::incoming(listener, Port::Agent, tls, allowed),
     );
@@ -192,25 +195,28 @@ impl AgentLogs for NodeService {
         let caller = request.extensions().get::<PeerInfo>().cloned();
         let request = request.into_inner();
         let dir = self.attempts.rank_dir(request.token, request.rank);
-        if let Some((at, why)) =
-            block_in_place(|| if dir.exists() { None } else { self.attempts.removed(request.token) })
-        {
-            return Err(error::refusal(reason::NOT_FOUND, removed(at, why)));
-        }
         let mut changes = self.rank_changes.subscribe(request.token);
-        if !block_in_place(|| self.attempts.is_packed(request.token)) {
-            appear(&dir, &request, &mut changes).await?;
-        }
-        let left = self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
-        if let Some(id) = request.task.filter(|id| block_in_place(|| !task_dir(&dir, id.step, id.task).exists())) {
-            let text = format!("rank {} has no record of task {}.{}", request.rank, id.step, id.task);
-            return Err(error::refusal(reason::NOT_FOUND, text));
-        }
-        if request.report {
-            let report = block_in_place(|| self.rank_report(&request))?;
-            let chunk = LogChunk { report: Some(report), ..Default::default() };
-            return Ok(Response::new(Box::pin(tokio_stream::once(Ok(chunk)))));
-        }
+        let began = Instant::now();
+        let left = loop {
+            // One blocking section: each hands the runtime's work to another thread, which costs more than these reads.
+            match block_in_place(|| self.find_log(&dir, &request, caller.as_ref()))? {
+                Found::Log { left } => break left,
+                Found::Report(report) => {
+                    let chunk = LogChunk { report: Some(*report), ..Default::default() };
+                    return Ok(Response::new(Box::pin(tokio_stream::once(Ok(chunk)))));
+                }
+                Found::Nothing if request.follow && began.elapsed() <= RANK_DIR_TIMEOUT => {
+                    changes.next_within(POLL_INTERVAL).await;
+                }
+                Found::Nothing => {
+                    let text = format!(
+                        "rank {} of attempt {} has no log here: it never started on this machine",
+                        request.rank, request.token
+                    );
+                    return Err(error::refusal(reason::NOT_FOUND, text));
+                }
+            }
+        };
         let (skew, pollers) = (self.clock_skew(), self.pollers.of(&request.token.to_string()));
         // Existing output is sent in full. Only a follower must renew its permit.
         let left = if request.follow { left } else { Duration::MAX };
@@ -226,7 +232,36 @@ impl AgentLogs for NodeService {
     }
 }
 
+/// What there is for a reader of a log.
+enum Found {
+    /// The rank has not started here, or not yet.
+    Nothing,
+    /// The reader may follow it for this long.
+    Log {
+        left: Duration,
+    },
+    Report(Box<RankReport>),
+}
+
 impl NodeService {
+    /// Blocks while it reads files.
+    fn find_log(&self, dir: &Path, request: &ReadLogRequest, caller: Option<&PeerInfo>) -> Result<Found, Status> {
+        if !dir.exists() {
+            if let Some((at, why)) = self.attempts.removed(request.token) {
+                return Err(error::refusal(reason::NOT_FOUND, removed(at, why)));
+            }
+            if !self.attempts.is_packed(request.token) {
+                return Ok(Found::Nothing);
+            }
+        }
+        let left = self.check_reader(request.token, request.permit.as_ref(), caller)?;
+        if let Some(id) = request.task.filter(|id| !task_dir(dir, id.step, id.task).exists()) {
+            let text = format!("rank {} has no record of task {}.{}", request.rank, id.step, id.task);
+            return Err(error::refusal(reason::NOT_FOUND, text));
+        }
+        Ok(if request.report { Found::Report(Box::new(self.rank_report(request)?)) } else { Found::Log { left } })
+    }
+
     pub fn check_cluster<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let ours = (self.cluster)();
         let theirs = request.metadata().get(proto::client::CLUSTER).and_then(|id| id.to_str().ok()).unwrap_or("");
@@ -275,22 +310,6 @@ fn format_minute(at_ms: u64) -> String {
     format!("{} UTC", at.strftime("%Y-%m-%d at %H:%M"))
 }
 
-/// Waits for the rank's directory if the reader follows the log.
-async fn appear(dir: &Path, request: &ReadLogRequest, changes: &mut Subscription) -> Result<(), Status> {
-    let began = Instant::now();
-    while !block_in_place(|| dir.exists()) {
-        if !request.follow || began.elapsed() > RANK_DIR_TIMEOUT {
-            let text = format!(
-                "rank {} of attempt {} has no log here: it never started on this machine",
-                request.rank, request.token
-            );
-            return Err(error::refusal(reason::NOT_FOUND, text));
-        }
-        changes.next_within(POLL_INTERVAL).await;
-    }
-    Ok(())
-}
-
 /// Whether the rank has ended. Call it before reading, so that the read includes the rank's last output.
 pub fn has_ended(dir: &Path) -> bool {
     dir.join(record::EXIT).exists() || !is_lock_held(dir) || ControlPage::holds(&dir.join(record::CONTROL))
@@ -315,31 +334,40 @@ async fn send(
         if chunks.reserve().await.is_err() {
             return Ok(());
         }
-        let ended = block_in_place(|| has_ended(dir) || task_has_ended());
-        if file.is_none() {
-            file = block_in_place(|| open(&path))?;
-            if let (Some(file), true) = (&file, request.tail_bytes > 0) {
-                offset = file.metadata()?.len().saturating_sub(request.tail_bytes);
+        let Piece { has_ended: ended, start, data, times, is_last } = block_in_place(|| {
+            let has_ended = has_ended(dir) || task_has_ended();
+            if file.is_none() {
+                file = open(&path)?;
+                if let (Some(file), true) = (&file, request.tail_bytes > 0) {
+                    offset = file.metadata()?.len().saturating_sub(request.tail_bytes);
+                }
             }
-        }
-        let next = file.as_ref().map_or(offset, |file| after_hole(file, offset));
-        if next > offset {
-            let data = Bytes::from(format!("\n[ares: {} bytes of output are left out here]\n", next - offset));
-            let chunk = LogChunk { offset: next - data.len() as u64, data, ..Default::default() };
+            let Some(file) = &file else {
+                return Ok(Piece { has_ended, start: offset, is_last: true, ..Piece::default() });
+            };
+            let start = after_hole(file, offset);
+            let (data, is_last) = read(file, start)?;
+            let has_times = request.timestamps && !data.is_empty();
+            let times = if has_times { skew.times(&path, start..start + data.len() as u64) } else { Vec::new() };
+            io::Result::Ok(Piece { has_ended, start, data, times, is_last })
+        })?;
+        if start > offset {
+            let data = Bytes::from(format!("\n[ares: {} bytes of output are left out here]\n", start - offset));
+            let chunk = LogChunk { offset: start - data.len() as u64, data, ..Default::default() };
             if chunks.send(Ok(chunk)).await.is_err() {
                 return Ok(());
             }
-            offset = next;
         }
-        let data = match &file {
-            Some(file) => read(file, offset).await?,
-            None => Bytes::new(),
-        };
-        if data.is_empty() {
-            if ended || !request.follow {
-                let _ = chunks.send(Ok(LogChunk { data, offset, end: ended, ..Default::default() })).await;
-                return Ok(());
-            }
+        offset = start + data.len() as u64;
+        let is_idle = data.is_empty();
+        if !is_idle && chunks.send(Ok(LogChunk { data, offset: start, times, ..Default::default() })).await.is_err() {
+            return Ok(());
+        }
+        if is_last && (ended || !request.follow) {
+            let _ = chunks.send(Ok(LogChunk { offset, end: ended, ..Default::default() })).await;
+            return Ok(());
+        }
+        if is_idle {
             let next_poll = async {
                 let _turn = pollers.acquire().await;
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -349,16 +377,20 @@ async fn send(
                 () = changes.next() => {}
                 () = chunks.closed() => return Ok(()),
             }
-            continue;
         }
-        let length = data.len() as u64;
-        let times =
-            if request.timestamps { block_in_place(|| skew.times(&path, offset..offset + length)) } else { Vec::new() };
-        if chunks.send(Ok(LogChunk { data, offset, times, ..Default::default() })).await.is_err() {
-            return Ok(());
-        }
-        offset += length;
     }
+}
+
+/// One look at a log.
+#[derive(Default)]
+struct Piece {
+    /// Whether the writer had ended before.
+    has_ended: bool,
+    start: u64,
+    data: Bytes,
+    times: Vec<OutputTime>,
+    /// Nothing follows it so far.
+    is_last: bool,
 }
 
 /// `None` = the rank has written nothing yet, or never started.
@@ -379,15 +411,12 @@ fn after_hole(file: &File, offset: u64) -> u64 {
     }
 }
 
-async fn read(file: &File, offset: u64) -> io::Result<Bytes> {
-    let file = file.try_clone()?;
-    let read = tokio::task::spawn_blocking(move || {
-        // A chunk keeps its whole buffer, also while its follower is idle.
-        let available = file.metadata()?.len().saturating_sub(offset);
-        let mut buffer = vec![0; available.min(MAX_CHUNK_BYTES as u64) as usize];
-        let n = file.read_at(&mut buffer, offset)?;
-        buffer.truncate(n);
-        Ok(Bytes::from(buffer))
-    });
-    read.await.map_err(io::Error::other)?
+/// The next chunk, and whether it reaches the end of the file.
+fn read(file: &File, offset: u64) -> io::Result<(Bytes, bool)> {
+    // A chunk keeps its whole buffer, also while its follower is idle.
+    let available = file.metadata()?.len().saturating_sub(offset);
+    let mut buffer = vec![0; available.min(MAX_CHUNK_BYTES as u64) as usize];
+    let length = file.read_at(&mut buffer, offset)?;
+    buffer.truncate(length);
+    Ok((Bytes::from(buffer), length == 0 || length as u64 == available))
 }

@@ -31,7 +31,7 @@ pub use request::{FirstMessage, peek_permit};
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ANONYMOUS_CALLS: usize = 2_048;
 const MAX_ANONYMOUS_BYTES: usize = 32 << 20;
-/// What HTTP/2 buffers of a request that its handler has stopped reading.
+/// What HTTP/2 buffers of a request that its handler has stopped reading, unless the server sets another window.
 const RECEIVE_WINDOW_BYTES: usize = 1 << 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -66,17 +66,25 @@ impl Protocol {
 struct Limits {
     calls: Quota,
     bytes: Quota,
+    window_bytes: usize,
 }
 
 impl Limits {
     fn new(calls: usize, bytes: usize) -> Self {
-        Self { calls: Quota::new(calls), bytes: Quota::new(bytes) }
+        Self { calls: Quota::new(calls), bytes: Quota::new(bytes), window_bytes: RECEIVE_WINDOW_BYTES }
     }
 
     fn admit(&self, caller: &str, protocol: Protocol) -> Result<Usage, Status> {
         let busy = || protocol.busy(format!("{caller} has {} open requests here, the limit", self.calls.limit()));
         let _call = self.calls.try_acquire(caller, 1).ok_or_else(busy)?;
-        Ok(Usage { _call, bytes: self.bytes.of(caller), max_bytes: self.bytes.limit(), request: None, window: None })
+        Ok(Usage {
+            _call,
+            bytes: self.bytes.of(caller),
+            max_bytes: self.bytes.limit(),
+            window_bytes: self.window_bytes,
+            request: None,
+            window: None,
+        })
     }
 }
 
@@ -85,6 +93,7 @@ struct Usage {
     _call: OwnedSemaphorePermit,
     bytes: Arc<Semaphore>,
     max_bytes: usize,
+    window_bytes: usize,
     /// For the largest message so far, since the decoder keeps its buffer.
     request: Option<OwnedSemaphorePermit>,
     /// Held while the request is stalled.
@@ -129,6 +138,13 @@ impl Calls {
             anonymous: Limits::new(MAX_ANONYMOUS_CALLS, MAX_ANONYMOUS_BYTES),
             responding: Arc::default(),
         }
+    }
+
+    /// For a server whose HTTP/2 window has this size.
+    pub fn with_window(mut self, bytes: usize) -> Self {
+        self.users.window_bytes = bytes;
+        self.anonymous.window_bytes = bytes;
+        self
     }
 
     pub fn admit_user(&self, grant: Grant, protocol: Protocol) -> Result<Call, Status> {
@@ -206,7 +222,7 @@ impl Call {
         let mut usage = lock(&self.0.usage);
         let held = usage.window.take();
         if is_stalled {
-            match held.map_or_else(|| usage.reserve(RECEIVE_WINDOW_BYTES), Ok) {
+            match held.map_or_else(|| usage.reserve(usage.window_bytes), Ok) {
                 Ok(window) => usage.window = Some(window),
                 Err(message) => {
                     drop(usage);
