@@ -11,7 +11,7 @@ use crate::output::humanize::counted;
 use crate::output::progress::{Progress, bar};
 
 /// Calls at a time.
-const MAX_CONCURRENT: usize = 64;
+pub const MAX_CONCURRENT: usize = 64;
 
 /// Returns what the changes did, and the exit code. A job that has ended in the meantime is no failure.
 pub async fn change<J, T, F>(targets: Vec<J>, change: impl Fn(J) -> F) -> (Vec<T>, ExitCode)

@@ -1,6 +1,6 @@
 //! Which jobs a command is about: one by its id, some tasks of an array, a span of ids, or all that have something in common.
 
-pub(crate) mod bulk;
+pub mod bulk;
 mod ended;
 mod failures;
 mod filter;

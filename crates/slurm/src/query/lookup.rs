@@ -9,6 +9,8 @@ use client::connect::calls::read_mode;
 use client::connect::follow::adopted_job;
 use client::connect::run_time::Clock;
 use client::selectors::BULK_PAGE_SIZE;
+use client::selectors::bulk::MAX_CONCURRENT;
+use futures::{StreamExt, TryStreamExt, stream};
 use proto::{Client, reason, v1};
 
 use super::job_view::{NORMAL, SlurmJob};
@@ -217,13 +219,16 @@ fn closed(Rows { mut rows, arrays, .. }: Rows<'_, SlurmJob>) -> Vec<SlurmJob> {
 /// The named jobs, and the tasks of those that are arrays. Unknown ones are left out.
 pub async fn named(client: &Client, named: &[SlurmJobRef], with_ended: bool) -> Result<Vec<SlurmJob>, SlurmError> {
     let (mut rows, mut fetched) = (Rows::new(client), HashSet::new());
-    for one in named.iter().filter(|one| fetched.insert(one.id)) {
-        let Some(job) = job(client, one.id).await? else { continue };
+    let ids = stream::iter(named.iter().map(|one| one.id).filter(|id| fetched.insert(*id)));
+    // Workflow managers ask for hundreds at a time.
+    let jobs: Vec<_> = ids.map(|id| job(client, id)).buffered(MAX_CONCURRENT).try_collect().await?;
+    for job in jobs.into_iter().flatten() {
+        let id = job.id;
         let tasks = job.array.is_some().then(|| tasks_of(&job, with_ended));
         rows.add(job, &|seen| seen).await;
         if let Some(tasks) = tasks {
             let mut tasks = Rows::new(client).listed(tasks, |seen| seen).await?.rows;
-            tasks.retain(|seen| seen.job.array_job_id == one.id);
+            tasks.retain(|seen| seen.job.array_job_id == id);
             rows.rows.append(&mut tasks);
         }
     }

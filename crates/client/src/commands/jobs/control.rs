@@ -3,6 +3,7 @@
 
 use std::process::ExitCode;
 
+use futures::{StreamExt, stream};
 use proto::{Client, v1};
 use vocabulary::Verdict;
 
@@ -273,15 +274,17 @@ struct Work<'a> {
 
 impl Work<'_> {
     async fn each(&mut self, targets: Vec<Target>) {
+        let mut jobs = Vec::new();
         for target in targets {
-            let jobs = match target {
-                Target::Job(job) => vec![job],
-                Target::Tasks(some) => self.tasks(some).await,
-            };
-            for job in jobs {
-                self.job(job).await;
+            match target {
+                Target::Job(job) => jobs.push(job),
+                Target::Tasks(some) => {
+                    self.jobs(std::mem::take(&mut jobs)).await;
+                    jobs = self.tasks(some).await;
+                }
             }
         }
+        self.jobs(jobs).await;
     }
 
     /// Returns the jobs that are still to change.
@@ -297,13 +300,22 @@ impl Work<'_> {
         jobs
     }
 
-    async fn job(&mut self, job: JobRef) {
-        match steer(self.client, self.verb, self.motive, job, false).await {
-            Ok((job_id, waits)) => {
-                self.verb.tell(&name(self.client, job).await, waits);
-                self.done.jobs.push(job_id);
+    /// Changes them side by side, since a script may name thousands, and reports in their order.
+    async fn jobs(&mut self, jobs: Vec<JobRef>) {
+        let Self { client, verb, motive, .. } = *self;
+        let changes = stream::iter(jobs).map(|job| async move {
+            let (job_id, waits) = steer(client, verb, motive, job, false).await?;
+            Ok((job_id, name(client, job).await, waits))
+        });
+        let mut changes = changes.buffered(bulk::MAX_CONCURRENT);
+        while let Some(changed) = changes.next().await {
+            match changed {
+                Ok((job_id, name, waits)) => {
+                    verb.tell(&name, waits);
+                    self.done.jobs.push(job_id);
+                }
+                Err(failure) => self.report(failure),
             }
-            Err(failure) => self.report(failure),
         }
     }
 
