@@ -29,7 +29,7 @@ const INITIAL_BATCH_SIZE: usize = 16;
 const SCAN_BATCH_SIZE: usize = 4_096;
 const SCAN_TIMEOUT: Duration = Duration::from_millis(50);
 /// From this queue position on, the queue order is cached for the next page.
-const ORDER_CACHE_THRESHOLD: usize = 5_000;
+const ORDER_CACHE_THRESHOLD: usize = 500;
 const ORDER_CACHE_TTL: Duration = Duration::from_secs(5);
 /// Bytes of an invalid page token that the error shows.
 const MAX_QUOTED_TOKEN_BYTES: usize = 64;
