@@ -526,6 +526,8 @@ async fn run_within(
         eprintln!("srun: jobid {job_id}: nodes({}):`{nodes}', cpu counts: {cores}", job.parts.len());
     }
     let access = StepAccess::ask(follower, &job).await?;
+    // First, since a process that joins the job's cgroup keeps its node from forking for milliseconds.
+    let number = next_srun_step(follower, &access).await;
     let holder = Holder::keep(job_id, &access)?;
     let submitted = spec.body.iter().flat_map(|body| &body.env).filter(|(name, _)| name.starts_with("SLURM_"));
     let mut submitted: BTreeMap<String, String> =
@@ -534,7 +536,7 @@ async fn run_within(
     let line = of_step(line, &submitted);
     let layout = wanted(&line, job.parts.len())?;
     let places = with_default_gpus(places_of(&job, None), &layout, Some(&job), |name| submitted.get(name).cloned());
-    let mut step = step(&line, layout, (job_id, next_srun_step(follower, &access).await), &places)?;
+    let mut step = step(&line, layout, (job_id, number), &places)?;
     step.access = Some(access);
     step.name.clone_from(&spec.name);
     step.env.extend(submitted);

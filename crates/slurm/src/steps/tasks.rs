@@ -606,6 +606,7 @@ mod tests {
             number: 3,
             name: "true".to_owned(),
             shim: None,
+            access: None,
             process: ProcessState::current(),
             wrappers: Vec::new(),
             command: vec!["true".to_owned()],
