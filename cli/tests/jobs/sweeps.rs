@@ -35,6 +35,39 @@ fn commands_that_visit_every_task_refuse_a_huge_array_and_accept_a_part_of_it() 
 }
 
 #[test]
+fn every_task_of_a_sweep_beyond_one_batch_gives_its_own_output_and_files() {
+    const TASKS: u32 = 140;
+    /// More than is read ahead.
+    const LONG_LOG_LINES: u32 = 20_000;
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.agent("n1", &["--run-as", &account()]);
+    cluster.until_ready(1);
+    let script =
+        format!("n=$ARES_TASK_INDEX; [ $n != 129 ] || seq {LONG_LOG_LINES}; echo first; echo number=$n | tee result");
+    let array = cluster.submit(&[&format!("--array=1-{TASKS}")], &script);
+    cluster.ares(&["wait", &array]).ok();
+
+    let printed = |options: &[&str]| -> Vec<String> {
+        let out = cluster.ares(&[&["logs", &array], options].concat()).ok().out;
+        out.lines().filter_map(|line| line.split_whitespace().next_back()).map(str::to_owned).collect()
+    };
+    let last_line = |task: u32| format!("number={task}");
+    let whole_log = |task: u32| {
+        let lines = if task == 129 { LONG_LOG_LINES } else { 0 };
+        (1..=lines).map(|line| line.to_string()).chain(["first".to_owned(), last_line(task)])
+    };
+    assert!(printed(&[]).into_iter().eq((1..=TASKS).flat_map(whole_log)));
+    assert_eq!(printed(&["-n1"]), Vec::from_iter((1..=TASKS).map(last_line)));
+    let values = column(&cluster.json(&["show", &array, "--tasks"]), "values");
+    assert_eq!(values, Value::from_iter((1..=TASKS).map(|task| json!({"number": task}))));
+    let results = cluster.path("results");
+    cluster.ares(&["fetch", &array, "result", "--to", results.to_str().unwrap()]).ok();
+    for task in 1..=TASKS {
+        assert_eq!(fs::read_to_string(results.join(format!("{task}/result"))).unwrap().trim(), last_line(task));
+    }
+}
+
+#[test]
 fn sweep_tasks_can_be_sorted_by_result_to_fetch_the_best_ones_files() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     for node in ["n1", "n2"] {

@@ -22,6 +22,7 @@ tests![
     fetch_reads_with_the_job_users_permissions,
     cleanup_keeps_other_users_files_and_mounts,
     the_fetch_worker_runs_unprivileged_with_a_memory_limit,
+    a_fetch_worker_serves_only_its_own_account_again_and_then_exits,
     reading_a_jobs_file_is_size_limited_and_rejects_special_files
 ];
 
@@ -180,6 +181,29 @@ async fn cleanup_keeps_other_users_files_and_mounts() {
 fn worker(site: &TestNode, operation: &str) -> Option<i32> {
     let arguments = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     descendants(site.agent_pid()).into_iter().find(|pid| arguments(pid).ends_with(&format!("--worker\0{operation}\0")))
+}
+
+async fn a_fetch_worker_serves_only_its_own_account_again_and_then_exits() {
+    let test = "a_fetch_worker_serves_only_its_own_account_again_and_then_exits";
+    let Some((leader, site, address)) = run_as_nobody(test, 710, "umask 077; printf 710 >own").await else { return };
+    for token in [711, 712] {
+        leader.grant("gpu1", lease(token), &["sh", "-c", &format!("umask 077; printf {token} >own")]);
+        leader.exits(token).await;
+    }
+    for (token, uid) in [(710, 65_534), (711, 65_534), (712, 12_345)] {
+        let attempt = site.dir.path().join(format!("attempts/{token}"));
+        until("its results are synced", || attempt.join("synced").exists()).await;
+        // Without a record, the account is the directory's owner.
+        fs::write(attempt.join("part"), "").unwrap();
+        for path in ["work", "work/own"] {
+            chown(attempt.join(path), Some(uid), Some(uid)).unwrap();
+        }
+    }
+    for token in [710, 711, 712, 710, 712, 711] {
+        assert_eq!(fetch(&address, token, "own", false).await.unwrap()["own"], token.to_string().as_bytes());
+        assert_eq!(fetch(&address, token, "none", false).await.unwrap_err().code(), Code::NotFound);
+    }
+    until("the workers have exited", || worker(&site, "fetch").is_none()).await;
 }
 
 async fn the_fetch_worker_runs_unprivileged_with_a_memory_limit() {
