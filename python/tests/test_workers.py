@@ -202,7 +202,7 @@ def test_the_work_survives_a_driver_that_holds_little_of_it(site: Site, tmp_path
 
 def test_a_torn_journal_keeps_its_whole_records(tmp_path: Path) -> None:
     path = tmp_path / "journal"
-    journal = _worker.JournalWriter(str(path), 3)
+    journal = _worker.JournalWriter(str(path), 3, "sweep", 0)
     journal.append(_worker.VALUE, 0, b"first")
     whole = path.stat().st_size
     journal.append(_worker.VALUE, 1, b"second")
@@ -211,10 +211,24 @@ def test_a_torn_journal_keeps_its_whole_records(tmp_path: Path) -> None:
     torn = [data[:size] for size in range(whole, len(data))]
     for damaged in (*torn, *(it.ljust(len(data) + 20, fill) for it in torn for fill in (b"\0", b"\xff"))):
         path.write_bytes(damaged)
-        journal = _worker.JournalWriter(str(path), 3)
+        journal = _worker.JournalWriter(str(path), 3, "sweep", 0)
         journal.append(_worker.VALUE, 2, b"third")
         journal.close()
-        assert [it[1:] for it in _worker.read_journal(io.BytesIO(path.read_bytes()))] == [(0, b"first"), (2, b"third")]
+        _, *records = _worker.read_journal(io.BytesIO(path.read_bytes()))
+        assert [it[1:] for it in records] == [(0, b"first"), (2, b"third")]
+
+
+def test_a_journal_that_an_upload_or_an_input_brings_along_gives_no_results(cluster: Cluster, tmp_path: Path) -> None:
+    def multiply(factor: int, **options: Any) -> list[Any]:
+        with Executor(cluster, max_workers=2, **options) as pool:
+            return list(pool.submit_each(lambda n: factor * n, range(6)))
+
+    earlier = multiply(1)[0].job
+    earlier.fetch(_worker.JOURNAL, tmp_path / _worker.JOURNAL)
+    for options in ({"upload": tmp_path}, {"inputs": [f"{earlier.id}:."]}):
+        assert [it.result(0) for it in multiply(100, **options)] == [0, 100, 200, 300, 400, 500]
+    never_ran = multiply(100, upload=tmp_path, python="false")
+    assert all(it.exception(0) for it in never_ran)
 
 
 def test_what_workers_cannot_do_is_refused(cluster: Cluster) -> None:

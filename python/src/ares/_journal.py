@@ -13,14 +13,19 @@ from typing import TYPE_CHECKING, Any
 from . import _results
 from ._errors import JobFailed
 from ._spool import Spool
-from ._worker import ATTEMPT, ERROR, INITIALIZER_ERROR, JOURNAL, VALUE, read_journal
+from ._worker import ATTEMPT, ERROR, INITIALIZER_ERROR, JOURNAL, OWNER, SWEEP, VALUE, read_journal
 
 if TYPE_CHECKING:
     from ._job import Job
 
-# Marks the jobs of workers.
+# Marks the jobs of workers. Its value is the sweep that their journals name.
 LABEL = "python-workers"
 NO_VALUE = -1
+
+
+def with_sweep(fields: Mapping[str, Any], sweep: str) -> dict[str, Any]:
+    """The fields of workers that write, and continue, only the journals of this sweep."""
+    return {**fields, "env": {**fields["env"], SWEEP: sweep}, "labels": {**fields["labels"], LABEL: sweep}}
 
 
 def journal_path(job: Mapping[str, Any]) -> str | None:
@@ -44,8 +49,11 @@ class Journal:
         shown = job.show()
         path = journal_path(shown) or JOURNAL
         with tempfile.TemporaryFile() as file:
-            is_there = _results.download(job, path, file)
-            for record in read_journal(file) if is_there else ():
+            records = read_journal(file) if _results.download(job, path, file) else iter(())
+            # A worker that failed early may not have replaced the journal that its upload brought along.
+            kind, _, sweep = next(records, (None, 0, b""))
+            is_there = kind == OWNER and sweep == shown["labels"].get(LABEL, "").encode()
+            for record in records if is_there else ():
                 self._add(*record)
         self.is_complete = is_there and outcome == "SUCCEEDED"
         # Why a call has no record.

@@ -18,6 +18,7 @@ from ._cluster import Cluster
 from ._errors import AresError, Refused, TooLarge, pass_on_warning
 from ._futures import Futures, JobFuture, Reader
 from ._job import Job
+from ._journal import LABEL, with_sweep
 from ._runner import CALLS
 from ._tasks import Task
 from ._transport import Request, new_key
@@ -228,6 +229,8 @@ class Launch:
     def _make_job(self, batch: Batch, rerun: _keys.Rerun | None) -> dict[str, Any]:
         """The submission of a batch, after sending its upload if it has one."""
         job = {**self._fields, "script": batch.script}
+        if rerun and self._work.worker_fields:
+            job = with_sweep(job, Job(self._transport, rerun.sweep).show()["labels"][LABEL])
         if rerun and rerun.lone_command:
             # With another command, it would no longer stand for its task.
             job["command"] = rerun.lone_command

@@ -24,11 +24,15 @@ if TYPE_CHECKING:
 JOURNAL = "ares-journal"
 # Names that directory, relative to where the job starts.
 JOURNAL_DIRECTORY = "ARES_PYTHON_JOURNAL_DIR"
+# Tells the journals of one sweep from others, which an upload or an input may bring along.
+SWEEP = "ARES_PYTHON_SWEEP"
 # An attempt begins. It repeats the calls that have no value, so earlier errors no longer count.
 ATTEMPT = 0
 VALUE = 1
 ERROR = 2
 INITIALIZER_ERROR = 3
+# The first record. It has the sweep, and the task's index as its number.
+OWNER = 4
 MAX_FAILURES_IN_A_ROW = 20
 MAX_CRASHES_PER_CALL = 2
 PROGRESS_INTERVAL_S = 60
@@ -54,14 +58,20 @@ def read_journal(file: IO[bytes]) -> Iterator[tuple[int, int, bytes]]:
 
 
 class JournalWriter:
-    def __init__(self, path: str, count: int) -> None:
+    def __init__(self, path: str, count: int, sweep: str, index: int) -> None:
         # For each call, VALUE, ERROR, or 0 without an outcome.
         self.outcomes = bytearray(count)
         os.makedirs(os.path.dirname(path), exist_ok=True)
         self._file = open(path, "a+b")  # noqa: SIM115
-        for kind, number, _ in read_journal(self._file):
-            self._note(kind, number)
-        self._file.truncate(self._file.tell())
+        records = read_journal(self._file)
+        owner = (OWNER, index, sweep.encode())
+        if next(records, None) == owner:
+            for kind, number, _ in records:
+                self._note(kind, number)
+            self._file.truncate(self._file.tell())
+        else:
+            self._file.truncate(0)
+            self.append(*owner)
 
     def _note(self, kind: int, number: int) -> None:
         if kind == ATTEMPT:
@@ -91,7 +101,9 @@ def run_worker(task: Task) -> None:
         sys.exit("a worker is one process, but its GPUs are on several nodes: ask for fewer")
     path = os.path.join(task.start, os.environ.pop(JOURNAL_DIRECTORY), JOURNAL)
     shared = memoryview(mmap.mmap(-1, 16)).cast("q")
-    journal = JournalWriter(path, task.count)
+    sweep = os.environ.pop(SWEEP)
+    index = int(os.environ["ARES_TASK_INDEX"])
+    journal = JournalWriter(path, task.count, sweep, index)
     journal.append(ATTEMPT)
     crashed: list[int] = []
     while True:
@@ -103,8 +115,8 @@ def run_worker(task: Task) -> None:
         if number == NO_CALL or (code < 0 and -code not in CRASH_SIGNALS):
             sys.exit(128 - code if code < 0 else code)
         journal.close()
-        journal = JournalWriter(path, task.count)
-        cause = f"call {number} of this worker ended its process with {CRASH_SIGNALS.get(-code, f'exit code {code}')}"
+        journal = JournalWriter(path, task.count, sweep, index)
+        cause = f"a call ended this worker's process with {CRASH_SIGNALS.get(-code, f'exit code {code}')}"
         print(cause, file=sys.stderr, flush=True)
         crashed.append(number)
         if crashed.count(number) == MAX_CRASHES_PER_CALL and not journal.outcomes[number]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import functools
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from . import _code
 from ._calls import Calls
 from ._futures import JobFuture
 from ._job import Job
-from ._journal import LABEL, Journal
+from ._journal import LABEL, Journal, with_sweep
 from ._keys import Keys
 from ._launcher import Work
 from ._spool import Spool
@@ -57,11 +58,8 @@ class Workers:
 
     def _make_fields(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         persist = fields.get("persist", ".") or OWN_DIRECTORY
-        return {
-            "persist": persist,
-            "env": {**fields.get("env", {}), JOURNAL_DIRECTORY: persist},
-            "labels": {**fields.get("labels", {}), LABEL: str(self.count)},
-        }
+        env = {**fields.get("env", {}), JOURNAL_DIRECTORY: persist}
+        return with_sweep({"persist": persist, "env": env, "labels": fields.get("labels", {})}, os.urandom(8).hex())
 
 
 def check_fields(fields: Mapping[str, Any]) -> None:
