@@ -35,7 +35,14 @@ pub async fn copy(
     let mut offset = match which.lines {
         None => 0,
         // If the position can't be found, everything is printed.
-        Some(lines) => last_lines(&follower.client, &source, which, lines).await.unwrap_or_default(),
+        Some(lines) => match last_lines(&follower.client, &source, which, lines).await {
+            // The permit has expired while other tasks were printed.
+            Err(status) if source.permit.is_some() && is_refusal(&status) => {
+                source.permit = fetch_job(follower, job_id).await?.permit;
+                last_lines(&follower.client, &source, which, lines).await.unwrap_or_default()
+            }
+            found => found.unwrap_or_default(),
+        },
     };
     let mut tail_bytes = which.tail_bytes;
     if which.from_byte > 0 {
