@@ -1,6 +1,7 @@
 //! The verbs that change jobs: `ares cancel`, `hold`, `release` and `requeue`. Each job is tried; the exit code is the first
 //! failure's.
 
+use std::pin::pin;
 use std::process::ExitCode;
 
 use futures::{StreamExt, stream};
@@ -242,7 +243,12 @@ async fn change(client: &Client, verb: Verb, motive: &Motive, target: Target) ->
         }
     };
     for job in jobs {
-        done.jobs.push(steer(client, verb, motive, job, true).await?.0);
+        let seen = steer(client, verb, motive, Seen::read(client, verb, job).await?, true).await?;
+        if verb == Verb::Release {
+            // It warns of a job that may run twice.
+            why_it_waits(client, &seen).await;
+        }
+        done.jobs.push(seen.job_id);
     }
     Ok(done)
 }
@@ -300,14 +306,18 @@ impl Work<'_> {
         jobs
     }
 
-    /// Changes them side by side, since a script may name thousands, and reports in their order.
+    /// Changes them in the order given, which decides what starts first. What is only read about them is read side by side,
+    /// since a script may name thousands.
     async fn jobs(&mut self, jobs: Vec<JobRef>) {
         let Self { client, verb, motive, .. } = *self;
-        let changes = stream::iter(jobs).map(|job| async move {
-            let (job_id, waits) = steer(client, verb, motive, job, false).await?;
-            Ok((job_id, name(client, job).await, waits))
+        let seen = stream::iter(jobs).map(|job| Seen::read(client, verb, job)).buffered(bulk::MAX_CONCURRENT);
+        let changed = seen.then(|seen| async move { steer(client, verb, motive, seen?, false).await });
+        let changes = changed.map(|seen| async move {
+            let seen = seen?;
+            let waits = if verb == Verb::Release { why_it_waits(client, &seen).await } else { None };
+            Ok((seen.job_id, name(client, seen.job).await, waits))
         });
-        let mut changes = changes.buffered(bulk::MAX_CONCURRENT);
+        let mut changes = pin!(changes.buffered(bulk::MAX_CONCURRENT));
         while let Some(changed) = changes.next().await {
             match changed {
                 Ok((job_id, name, waits)) => {
@@ -378,18 +388,29 @@ fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String>
     begins(before, jiff::Timestamp::now().as_millisecond()).map(|begins| format!("may start at {begins} or later"))
 }
 
-/// Returns the job's id, and for a release what [`still_waits`] tells.
-async fn steer(
-    client: &Client,
-    verb: Verb,
-    motive: &Motive,
+/// A job that is about to be changed.
+struct Seen {
     job: JobRef,
-    is_bulk: bool,
-) -> Result<(u64, Option<String>), Failure> {
-    let job_id = job.resolve(client).await?;
-    let look = async || client.get_job(v1::GetJobRequest::of_sweep(job_id)).await.unwrap_or_default();
-    let before = if verb == Verb::Release { look().await } else { v1::Job::default() };
-    if is_bulk && lacks_checkpoint(&before) {
+    job_id: u64,
+    /// Only for a release.
+    before: v1::Job,
+}
+
+impl Seen {
+    async fn read(client: &Client, verb: Verb, job: JobRef) -> Result<Self, Failure> {
+        let job_id = job.resolve(client).await?;
+        let before = if verb == Verb::Release { look(client, job_id).await } else { v1::Job::default() };
+        Ok(Self { job, job_id, before })
+    }
+}
+
+async fn look(client: &Client, job_id: u64) -> v1::Job {
+    client.get_job(v1::GetJobRequest::of_sweep(job_id)).await.unwrap_or_default()
+}
+
+async fn steer(client: &Client, verb: Verb, motive: &Motive, seen: Seen, is_bulk: bool) -> Result<Seen, Failure> {
+    let Seen { job, job_id, ref before } = seen;
+    if is_bulk && lacks_checkpoint(before) {
         let failure = Failure::new(crate::exit::CONFLICT, format!("job {job} has no reachable copy of its checkpoint"));
         return Err(failure.advise(format!("see ares why {job}, and release it by its ID")));
     }
@@ -408,24 +429,25 @@ async fn steer(
         Verb::Requeue => client.requeue_job(steer).await.map(drop),
     };
     match done {
-        Ok(()) if verb == Verb::Release => {
-            let after = look().await;
-            let waits = if lacks_checkpoint(&after) {
-                Some(format!("still waits for its checkpoint; see ares why {job}"))
-            } else if lacks_checkpoint(&before) && after.id == job_id && after.checkpoint_snapshots.is_empty() {
-                Some("starts over without its checkpoint".to_owned())
-            } else if before.has_unsaved_files && after.id == job_id && !after.has_unsaved_files {
-                Some("may start, without the files that were not saved".to_owned())
-            } else {
-                still_waits(job, &before, &after)
-            };
-            Ok((job_id, waits))
-        }
-        Ok(()) => Ok((job_id, None)),
+        Ok(()) => Ok(seen),
         Err(error) if error.reason() == proto::reason::ALREADY_DECIDED.name => {
-            Err(ends_already(job, &look().await.ending, error.into()))
+            Err(ends_already(job, &look(client, job_id).await.ending, error.into()))
         }
         Err(error) => Err(verb.refused(job, known(error, job_id))),
+    }
+}
+
+/// What to say of a released job instead of that it may start.
+async fn why_it_waits(client: &Client, Seen { job, job_id, before }: &Seen) -> Option<String> {
+    let after = look(client, *job_id).await;
+    if lacks_checkpoint(&after) {
+        Some(format!("still waits for its checkpoint; see ares why {job}"))
+    } else if lacks_checkpoint(before) && after.id == *job_id && after.checkpoint_snapshots.is_empty() {
+        Some("starts over without its checkpoint".to_owned())
+    } else if before.has_unsaved_files && after.id == *job_id && !after.has_unsaved_files {
+        Some("may start, without the files that were not saved".to_owned())
+    } else {
+        still_waits(*job, before, &after)
     }
 }
 
