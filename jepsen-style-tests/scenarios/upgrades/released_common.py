@@ -409,10 +409,13 @@ def restore_backup(binary: Path, work: Path) -> None:
 
 
 def prepare_namespaces(work: Path) -> None:
-    """Brings up loopback, hides the host's cgroups and simulates a reboot."""
+    """Brings up loopback, hides the host's cgroups and Slurm, and simulates a reboot."""
     with socket.socket() as control:
         fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
     subprocess.run(["mount", "-nr", "-t", "tmpfs", "none", "/sys/fs/cgroup"], check=True)
+    # A stored batch script would find it before Ares's.
+    if Path("/usr/bin/srun").is_file() and not Path("/usr/bin/srun").is_symlink():
+        subprocess.run(["mount", "-n", "--bind", "/dev/null", "/usr/bin/srun"], check=True)
     (work / "boot_id").write_text(f"{uuid.uuid4()}\n")
     subprocess.run(["mount", "-n", "--bind", work / "boot_id", "/proc/sys/kernel/random/boot_id"], check=True)
 
