@@ -62,8 +62,9 @@ fn limits(cluster: &Cluster) {
     let attempt = cluster.json(&["show", &greedy])["attempts"][0].clone();
     assert_eq!(attempt["cause"], "OUT_OF_MEMORY");
     assert!(attempt["peak_mem_mib"].as_u64() >= Some(64), "{attempt}");
-    let recovers = cluster.submit(&["--mem", "64MiB"], &format!("{much} || echo smaller"));
+    let recovers = cluster.submit(&["--hold", "--mem", "64MiB"], &format!("{much} || echo smaller"));
     let successor = cluster.submit(&["--after", &format!("afterok:{recovers}")], "true");
+    cluster.ares(&["release", &recovers]).ok();
     cluster.ares(&["wait", &recovers]).code(137).says(&expected);
     cluster.until_state(&successor, "SKIPPED");
     assert_eq!(cluster.json(&["show", &recovers])["attempts"][0]["oom_killed_rank"], 0);

@@ -2,11 +2,12 @@
 //! process, including shims. Commands return their output as [`Ran`].
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{LazyLock, Once};
 use std::time::Duration;
+use std::{fmt, io};
 
 use gpu_agent::agent::data_dir::attempts::Attempts;
 use nix::sys::signal::{SIGHUP, SIGINT, SIGQUIT, SigHandler, signal};
@@ -16,6 +17,7 @@ use tempfile::TempDir;
 use test_cluster::data_dir::ReplicaEnv;
 use test_cluster::process::{self, Captured, Process};
 use test_cluster::{Observer, wait};
+use tokio::net::TcpSocket;
 
 pub const SOON: Duration = wait::TIMEOUT;
 pub const ELECTION_TIMEOUT_VARIABLE: &str = "ARES_ELECTION_TIMEOUT";
@@ -77,6 +79,8 @@ pub struct Cluster {
     replicas: Vec<Process>,
     agents: BTreeMap<String, Process>,
     replaced: Vec<Process>,
+    /// The ports of killed replicas. Other tests would otherwise take one before its replica is back.
+    reserved_ports: Vec<TcpSocket>,
     /// `host:port` for clients, of each replica.
     pub servers: Vec<String>,
     pub id: String,
@@ -85,6 +89,14 @@ pub struct Cluster {
     pub ca: String,
     default_election_timeout: bool,
     dir: TempDir,
+}
+
+/// Binds without listening. Connections are still refused, and a server that names the port still gets it.
+fn reserve(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
 }
 
 impl Cluster {
@@ -109,6 +121,7 @@ impl Cluster {
             replicas: Vec::new(),
             agents: BTreeMap::new(),
             replaced: Vec::new(),
+            reserved_ports: Vec::new(),
             servers: Vec::new(),
             id: String::new(),
             token: String::new(),
@@ -211,6 +224,10 @@ impl Cluster {
 
     pub fn kill_replica(&mut self, at: usize) {
         self.replicas[at].kill();
+        let log = self.replicas[at].log_text();
+        let greeting = log.lines().rfind(|line| line.starts_with("replica ")).unwrap_or_default();
+        let addresses = greeting.split([' ', ',', '/']).filter_map(|word| word.parse().ok());
+        self.reserved_ports.extend(addresses.filter_map(|address| reserve(address).ok()));
     }
 
     /// Starts a killed replica again; its directory knows the rest.
