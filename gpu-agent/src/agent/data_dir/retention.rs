@@ -2,7 +2,7 @@
 //!
 //! Nothing goes before its date, however full the disk is. The output of a job's earlier attempts stays for as long as
 //! the job runs here, since it may hold a checkpoint. Nothing is removed by a clock that may have jumped: see
-//! [`ClockStability`]. The leader has the last word: see [`super::pins`].
+//! [`ClockStability`]. The leader has the last word: see `super::pins`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

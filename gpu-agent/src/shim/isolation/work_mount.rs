@@ -19,7 +19,7 @@ const NONE: Option<&str> = None;
 #[error("the read-only input {} was moved or replaced before the job started", .0.display())]
 struct ReplacedInput(PathBuf);
 
-/// Whether [`attach`] failed because of what the job's account did to its files.
+/// Whether `attach` failed because of what the job's account did to its files.
 pub fn is_replaced_input(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<ReplacedInput>())
 }

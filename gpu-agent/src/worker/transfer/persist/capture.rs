@@ -67,7 +67,7 @@ pub enum Captured {
 }
 
 /// Fails with `EFBIG` above `max_bytes`, and with `ECANCELED` if the recorded checkpoint has changed. It may ask the agent
-/// to freeze the job; see [`Freezer`].
+/// to freeze the job; see `Freezer`.
 #[derive(Serialize, Deserialize)]
 pub struct Capture {
     /// These two name the job's recorded checkpoint, as in `Scope`.

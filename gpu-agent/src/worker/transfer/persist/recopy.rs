@@ -26,7 +26,7 @@ use crate::worker::transfer::index::State;
 use crate::worker::transfer::source::unreadable;
 use crate::worker::work_dir::WorkDir;
 
-/// The worker's questions to the agent, for the methods of [`Freezer`].
+/// The worker's questions to the agent, for the methods of `Freezer`.
 pub const FREEZE: u8 = 1;
 pub const THAW: u8 = 2;
 
