@@ -24,7 +24,8 @@ const KEY: &str = "/user/noisy/large";
 /// From submission to the reported exit of an empty job, in a debug build.
 const MAX_TURNAROUND: Duration = Duration::from_secs(5);
 const MAX_REPLICA_MIB: u64 = 1_024;
-const MAX_AGENT_MIB: u64 = 512;
+/// 64 of these are for the 20 huge first messages, each of which may fill a window of 4 MiB before it is refused.
+const MAX_AGENT_MIB: u64 = 576;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
