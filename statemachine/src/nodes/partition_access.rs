@@ -1,7 +1,7 @@
 //! Keeps a job on the nodes of its own partitions, and off those of partitions that its tenant may not use.
 //!
 //! Each live job records the rule in its selector, so the planner, its caches and `apply` treat it like any other
-//! constraint. Whatever changes a partition or the tenant tree calls [`State::refresh_partition_access`].
+//! constraint. Whatever changes a partition or the tenant tree calls `State::refresh_partition_access`.
 //!
 //! A job whose partitions have all been removed keeps the nodes that they last had.
 

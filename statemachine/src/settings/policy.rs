@@ -60,7 +60,7 @@ pub struct Planning {
     /// The highest priority that a job may name without a class; absent = any.
     #[serde(with = "Extension::<20>")]
     pub max_priority: Option<i32>,
-    /// Default lease of jobs; 0 = [`DEFAULT_LEASE_TTL_MS`].
+    /// Default lease of jobs; 0 = `DEFAULT_LEASE_TTL_MS`.
     #[serde(with = "Extension::<22>")]
     pub lease_ms: u64,
     #[serde(with = "Extension::<139>")]
