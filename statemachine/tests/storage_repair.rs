@@ -38,6 +38,8 @@ fn assert_whole(state: &State, image: &StateImage) {
 /// Closes the image, changes stored history values by `harm`, and opens it again.
 fn harm(dir: &Path, image: StateImage, harm: impl Fn(&sled::Tree, Vec<(sled::IVec, sled::IVec)>)) -> StateImage {
     drop(image);
+    // sled's threads release the lock some time after the image is dropped.
+    std::fs::File::open(dir.join("image/db")).and_then(|file| file.lock()).expect("the lock is released");
     let db = sled::Config::new().path(dir.join("image")).segment_size(SEGMENT).open().expect("closed");
     let tree = db.open_tree("image").expect("the image's");
     let values: Vec<_> = tree.scan_prefix([HISTORY]).map(|value| value.expect("readable")).collect();
