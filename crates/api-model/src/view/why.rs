@@ -7,9 +7,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use vocabulary::text::memory;
 
-use super::attempt::Part;
 use super::diagnosis::Diagnosis;
 use super::format::{Timestamp, non_empty, non_zero};
+use super::job::Part;
 
 /// Why a job is waiting, when it will start, and what would start it sooner, as in `ares why JOB -o json`.
 #[derive(Serialize, JsonSchema)]

@@ -3,7 +3,7 @@
 use proto::gpu_share::MILLI_PER_GPU;
 use proto::{Client, v1};
 
-use super::format::format_gpus;
+use crate::view::format::format_gpus;
 
 /// When the newest attempt of a job started, and how long it has run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,13 @@
 //! A job.
 
+mod array;
+mod attempt;
+mod efficiency;
+mod note;
+mod outcome;
+mod retention;
+mod run_time;
+
 use std::collections::HashMap;
 
 use proto::v1;
@@ -7,13 +15,17 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use vocabulary::JobState;
 
-use super::array::Array;
-use super::attempt::{Attempt, Checkpoint, CheckpointSnapshot, JobResult, JobServer, Part, Removal};
 use super::federation::{Loan, price};
 use super::format::{Timestamp, gpu_share, non_empty, non_zero, token};
-use super::note::JobNote;
-use super::retention::files_date;
-use super::run_time::{Ran, gpu_ms};
+
+pub use array::*;
+pub use attempt::*;
+pub use efficiency::*;
+use note::JobNote;
+pub use note::describe_hold;
+pub use outcome::*;
+pub use retention::*;
+pub use run_time::*;
 
 /// A job, as in `ares show JOB -o json` but without the location of its output.
 #[derive(Serialize, JsonSchema)]
@@ -112,7 +124,7 @@ pub struct Job {
     pub partitions_in_use: Vec<String>,
     /// What each node and GPU did in the newest attempt that has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub efficiency: Option<super::Efficiency>,
+    pub efficiency: Option<Efficiency>,
     /// It was accepted whether or not the present nodes can run it.
     pub wait_for_nodes: bool,
     /// The reservation that the job runs in.
@@ -396,7 +408,7 @@ impl Job {
             server: job.server.as_ref().map(JobServer::new),
             stalled_since: Timestamp::optional(job.stalled_since_unix_ms),
             partitions_in_use: job.partitions_in_use.clone(),
-            efficiency: super::Efficiency::of(job),
+            efficiency: Efficiency::of(job),
             partitions: job.spec.as_ref().map(v1::JobSpec::listed_partitions).unwrap_or_default(),
             wait_for_nodes,
             reservation: non_empty(&reservation),

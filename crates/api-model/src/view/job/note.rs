@@ -4,7 +4,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::format::non_empty;
+use crate::view::format::non_empty;
 
 /// Who held, cancelled or requeued a job, and why.
 #[derive(Serialize, JsonSchema)]

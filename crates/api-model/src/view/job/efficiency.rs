@@ -6,7 +6,7 @@ use serde::Serialize;
 use vocabulary::Verdict;
 use vocabulary::text::{memory, span};
 
-use super::run_ms;
+use crate::view::run_ms;
 
 /// A shorter attempt's load says little: it is mostly starting.
 const MIN_RUN_MS: u64 = 20_000;

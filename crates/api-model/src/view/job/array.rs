@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::Value;
 use vocabulary::JobState;
 
-use super::format::non_empty;
+use crate::view::format::non_empty;
 
 // Exactly one field is set. An enum would turn the released schema, a single object, into `anyOf`.
 #[derive(Serialize, JsonSchema)]

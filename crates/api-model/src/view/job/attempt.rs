@@ -6,7 +6,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::format::{Timestamp, gpu_share, non_empty, non_zero, time, token};
+use crate::view::format::{Timestamp, gpu_share, non_empty, non_zero, time, token};
 
 #[derive(Serialize, JsonSchema)]
 pub struct Attempt {
@@ -238,7 +238,7 @@ pub fn placed_gpus(part: &v1::PlacedPart) -> Option<String> {
     let slots: Vec<String> = part.gpu_slots.iter().map(|slot| format!("#{slot}")).collect();
     let amount = match slots.len() {
         0 => return None,
-        _ if part.gpu_share_milli > 0 => format!("{} GPU", super::format_gpus(part.gpu_share_milli.into())),
+        _ if part.gpu_share_milli > 0 => format!("{} GPU", crate::view::format_gpus(part.gpu_share_milli.into())),
         1 => "1 GPU".to_owned(),
         count => format!("{count} GPUs"),
     };
