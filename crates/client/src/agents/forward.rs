@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use trust::{AllowedAccounts, socket_owner};
 
-use super::source::{Source, in_time};
+use super::source::{Source, in_time, part_of};
 use super::steps::{current, permit, running};
 use crate::connect::follow::{Follower, seen_until_ended};
 use crate::exit::{CONFLICT, FAILURE, Failure, NOT_ALLOWED};
@@ -89,7 +89,7 @@ pub enum Location {
 
 impl Location {
     pub fn of(job: &v1::Job, rank: u32) -> Self {
-        match job.parts.iter().find(|part| (part.first_rank..part.first_rank + part.ranks).contains(&rank)) {
+        match part_of(job, rank) {
             None => Self::Unplaced,
             Some(part) if is_listening_here(&part.address) => Self::ThisHost,
             Some(_) => Self::OtherHost,

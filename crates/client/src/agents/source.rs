@@ -91,6 +91,11 @@ pub fn check_rank(job: &v1::Job, rank: u32) -> Result<(), Failure> {
         .advise(format!("specify a rank from 0 to {}", ranks - 1)))
 }
 
+/// Where this rank of the live attempt runs.
+pub(super) fn part_of(job: &v1::Job, rank: u32) -> Option<&v1::PlacedPart> {
+    job.parts.iter().find(|part| (part.first_rank..part.first_rank + part.ranks).contains(&rank))
+}
+
 /// How many processes the job has.
 pub fn ranks(job: &v1::Job) -> u32 {
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.clone()).unwrap_or_default();
@@ -120,10 +125,7 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: OutputSelector) -
         log_end: None,
     };
     let live = which.attempt.is_none_or(|attempt| attempt == job.attempt) && job.token != 0;
-    if live
-        && let Some(part) =
-            job.parts.iter().find(|part| (part.first_rank..part.first_rank + part.ranks).contains(&which.rank))
-    {
+    if live && let Some(part) = part_of(job, which.rank) {
         return Ok(Some(of(job.token, &part.node, part.address.clone())));
     }
     let past = match which.attempt {

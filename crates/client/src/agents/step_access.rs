@@ -5,7 +5,7 @@ use std::process::Command;
 
 use proto::{Message, v1};
 
-use super::source::Source;
+use super::source::{Source, part_of};
 use super::steps::permit;
 use crate::connect::follow::Follower;
 use crate::exit::Failure;
@@ -43,10 +43,6 @@ impl StepAccess {
             v1::Job { id: *id, token: *token, parts, permit: permit.clone(), ..Default::default() }.encode_to_vec(),
         )
     }
-}
-
-fn part_of(job: &v1::Job, rank: u32) -> Option<&v1::PlacedPart> {
-    job.parts.iter().find(|part| (part.first_rank..part.first_rank + part.ranks).contains(&rank))
 }
 
 fn decode(text: &str, job_id: u64, rank: u32) -> Option<Source> {
