@@ -23,7 +23,7 @@ use super::revocations::Revocations;
 /// Four for each rank of the fullest node.
 const MAX_CALLS_PER_USER: usize = 4_096;
 const MAX_BYTES_PER_USER: usize = 64 << 20;
-/// What a client may send before it must hear from the agent. Piped input then fills 1 Gbit/s at a round trip of 20 ms.
+/// What a client may send before it must hear from the agent. It limits piped input over a long round trip.
 pub const WINDOW_BYTES: u32 = 4 << 20;
 
 pub struct Admission {
