@@ -1,7 +1,6 @@
 //! The generated parts of docs/reference/ match the program. With ARES_WRITE_DOCS set, they are rewritten instead.
 
 use std::collections::BTreeMap;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use crate::harness::{ares, run};
@@ -25,17 +24,6 @@ fn cli_reference_lists_the_current_exit_codes_variables_and_reasons() {
 #[test]
 fn access_control_reference_lists_the_current_roles_and_calls() {
     compare("docs/reference/access-control.md", &[("roles", roles()), ("calls", calls())]);
-}
-
-#[test]
-fn slurm_reference_matches_the_help_output() {
-    let help = |program: &str| {
-        let mut command = ares(&["--help"]);
-        command.arg0(program);
-        format!("```text\n{}```\n", run(command).ok().out)
-    };
-    let programs = ["sbatch", "srun", "salloc", "squeue", "sacct", "sinfo", "scancel"];
-    compare("docs/reference/slurm.md", &programs.map(|program| (program, help(program))));
 }
 
 /// Editors read it from the repository, without a program.

@@ -21,7 +21,7 @@ const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// Prefers a key exchange and cipher as strong as the CA's key. The library's defaults, P-384 and SHA-384, add
 /// milliseconds to each handshake.
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, see docs/decisions/0027-built-in-ca.md")]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, see docs/decisions/security.md")]
 pub(crate) fn provider() -> CryptoProvider {
     CryptoProvider {
         cipher_suites: vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256],

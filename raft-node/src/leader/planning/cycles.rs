@@ -2,7 +2,7 @@
 //! Pure: the caller passes the time.
 //!
 //! A long cycle is followed by a cooldown, in which only the front of the queue is planned
-//! (docs/decisions/0059-short-planning-cycles.md).
+//! (docs/decisions/scheduling.md).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
