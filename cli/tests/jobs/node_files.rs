@@ -168,8 +168,9 @@ fn a_drain_moves_the_input_of_a_waiting_job() {
     cluster.until_state(&source, "SUCCEEDED");
     let reader = cluster.submit(&["--hold", "--input", &format!("{source}:model")], "grep -x weights model");
     cluster.ares(&["node", "drain", "n1"]).ok();
-    let only_copy = json!([{"kind": "INPUT", "job": reader.parse::<u64>().unwrap()}]);
-    cluster.until("only the input is left", |cluster| needs(cluster, "n1") == only_copy);
+    // The need is of the kind INPUT only until the leader has ordered a version of the source's files.
+    let only_copy = json!([{"kind": "CHECKPOINT", "job": source.parse::<u64>().unwrap()}]);
+    cluster.until("only the saved input is left", |cluster| needs(cluster, "n1") == only_copy);
 
     cluster.agent("n2", &[]);
     cluster.until("nothing is left", |cluster| needs(cluster, "n1") == json!([]));
