@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import os
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +16,18 @@ TREE = """
 mkdir -p out/model/model runs/1 runs/2/deep
 for file in top.pt 'odd[1].txt' out/a.pt out/b.json out/model/config out/model/model/weights runs/1/best.pt \
     runs/2/best.pt runs/2/deep/.hidden; do echo "$file $ARES_TASK_INDEX" >"$file"; done
-chmod +x out/a.pt
+chmod +x out/a.pt; chmod 600 top.pt out/b.json; chmod 700 out/model runs/2
 """
 PATHS = [".", "top.pt", "out/model", "./out/model/", "out/*.pt", "*.pt", "runs/*/best.pt", "**/best.pt", "runs/?"]
 PATHS += ["out/*.{pt,json}", "runs/[2-9]/**", "odd[1].txt"]
 
 
-def read_tree(root: Path) -> dict[Path, tuple[str, bool, int]]:
-    files = (it for it in root.rglob("*") if it.is_file())
-    return {it.relative_to(root): (it.read_text(), os.access(it, os.X_OK), int(it.stat().st_mtime)) for it in files}
+def read_tree(root: Path) -> dict[Path, tuple[int, tuple[str, int] | None]]:
+    """The mode of each entry, and a file's text and time."""
+    return {
+        it.relative_to(root): (it.stat().st_mode, (it.read_text(), int(it.stat().st_mtime)) if it.is_file() else None)
+        for it in root.rglob("*")
+    }
 
 
 @pytest.mark.parametrize("array", [None, range(3, 5)])
@@ -48,7 +50,7 @@ def test_fetch_gives_what_the_command_gives(site: Site, cluster: Cluster, tmp_pa
 def test_no_path_from_a_node_leaves_the_target(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    listed = {"path": name.format(tmp_path=tmp_path), "executable": False, "modified": None}
+    listed = {"path": name.format(tmp_path=tmp_path), "mode": 0o644, "directory_modes": [], "modified": None}
     monkeypatch.setattr(Files, "list_below", lambda *_: [listed])
     monkeypatch.setattr(Files, "copy", lambda *_: None)
     for path in (".", "out", "**"):
@@ -65,7 +67,7 @@ def test_different_files_of_several_nodes_are_all_copied(
             raise Refused({"status": 409, "reason": "CONFLICT", "detail": ""})
         into.write(b"")
 
-    file = {"executable": False, "modified": None}
+    file = {"mode": 0o644, "directory_modes": [], "modified": None}
     listing = [{**file, "path": path, "rank": rank} for path in ("out/same", "out/shard") for rank in (0, 4)]
     monkeypatch.setattr(Files, "list_below", lambda *_: listing)
     monkeypatch.setattr(Files, "copy", copy)

@@ -21,6 +21,8 @@ from ._errors import AresError, Refused
 from ._pages import pages
 from ._transport import AGENT_ANSWERS_S, Request, Transport
 
+# The bits of a mode that copies keep: never setuid, setgid or sticky, whatever the node sends.
+PERMISSIONS = 0o777
 WILDCARD = re.compile(r"[*?\[{]")
 
 
@@ -92,6 +94,7 @@ class Files:
         for file in files:
             versions[_target_of(file["path"], above, to)].append(file)
         for target, same_path in versions.items():
+            _create_directories(target.parent, to, same_path[0]["directory_modes"])
             try:
                 self._save(same_path[0], target)
             except Refused as refusal:
@@ -106,7 +109,7 @@ class Files:
         target.parent.mkdir(parents=True, exist_ok=True)
         part = target.with_name(f".ares-fetch-{uuid.uuid4().hex}")
         try:
-            part.touch(0o777 if file["executable"] else 0o666, exist_ok=False)
+            part.touch(0o600, exist_ok=False)
             with part.open("wb") as into:
                 self.copy(file["path"], into)
             if not may_replace and os.path.lexists(target) and not _are_equal(part, target):
@@ -115,9 +118,19 @@ class Files:
             if file["modified"]:
                 modified = datetime.fromisoformat(file["modified"].replace("Z", "+00:00")).timestamp()
                 os.utime(part, (modified, modified))
+            part.chmod(file["mode"] & PERMISSIONS)
             part.replace(target)
         finally:
             part.unlink(missing_ok=True)
+
+
+def _create_directories(directory: Path, to: Path, modes: Sequence[int]) -> None:
+    """The last of `modes` is that of `directory`. Those below `to` are no more open to others than their originals."""
+    if directory == to or not modes:
+        directory.mkdir(parents=True, exist_ok=True)
+    elif not directory.is_dir():
+        _create_directories(directory.parent, to, modes[:-1])
+        directory.mkdir(modes[-1] & PERMISSIONS | 0o700, exist_ok=True)
 
 
 def _compile_pattern(path: PurePosixPath) -> re.Pattern[str] | None:

@@ -203,6 +203,10 @@ pub(super) struct File {
     size: u64,
     modified: Option<view::Timestamp>,
     executable: bool,
+    /// Its permission bits, such as 420 for 0644.
+    mode: u32,
+    /// Those of the directories above it, from the requested one down to its parent.
+    directory_modes: Vec<u32>,
     /// The node that it is read from.
     node: String,
     /// The rank with which to request this version of the file.
@@ -216,6 +220,8 @@ impl File {
             size: file.size,
             modified: view::Timestamp::optional(file.modified_unix_ms.try_into().unwrap_or(0)),
             executable: file.executable,
+            mode: file.mode(),
+            directory_modes: file.directory_modes.clone(),
             node: source.node.clone(),
             rank,
         }
