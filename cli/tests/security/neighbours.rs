@@ -146,6 +146,10 @@ fn a_job_finds_what_it_names_in_the_nodes_temporary_directories() {
                 let shown = site.ares(ALICE, &["show", job.trim(), "-o", "json"]).json();
                 assert_eq!(shown["output"]["temporary_paths"], serde_json::json!([format!("{top}/new-results")]));
             }
+            site.ares(ALICE, &["run", "--", "true", "--out", links.path().to_str().unwrap()]).ok();
+            let lost = site.ares(ALICE, &["submit", "--", "true", "--out", &format!("{top}/new-results")]).ok().out;
+            site.cluster.until_state(lost.trim(), "FAILED");
+            assert_eq!(site.cluster.job(lost.trim()).attempts.len(), 1);
             site.run(BOB, &[], "cd /tmp; ! ls -A . ../var/tmp ../dev/shm | grep alice-").ok();
 
             let log = tempfile::NamedTempFile::new_in(top).unwrap().into_temp_path();

@@ -159,6 +159,9 @@ pub struct PrivateDir {
     pub names: BTreeSet<String>,
     /// So do those of the job's user whose names begin like this.
     pub prefixes: BTreeSet<String>,
+    /// Those of `names` that must exist, since the job would otherwise lose its output.
+    #[serde(default)]
+    pub outputs: BTreeSet<String>,
 }
 
 /// A directory or file of the node, to be mounted read-only in the attempt's own directory.

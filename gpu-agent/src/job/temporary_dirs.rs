@@ -19,6 +19,8 @@ const DIRECTORIES: [(&str, Option<&str>); 3] =
     [("/tmp", Some("tmp")), ("/var/tmp", Some("var-tmp")), ("/dev/shm", None)];
 /// Where a shell or a program fills in the rest of a name.
 const WILDCARDS: [char; 7] = ['$', '*', '?', '[', '{', '%', '`'];
+/// An option whose name has one of these words says where a program puts its results.
+const OUTPUT_WORDS: [&str; 6] = ["out", "outdir", "output", "save", "result", "results"];
 const MAX_NAME_BYTES: usize = 255;
 
 #[derive(Clone, Debug)]
@@ -59,8 +61,10 @@ impl TemporaryDirs {
         let needed = self.needed_paths(spec);
         let item = attachments::item(body).map(|item| item.words).unwrap_or_default();
         let mut texts: Vec<&str> = needed.iter().filter_map(|path| path.to_str()).collect();
-        texts.extend(body.argv.iter().chain(&item).map(String::as_str));
-        texts.extend(attachments::script(body).map(|(_, text)| text));
+        let words: Vec<&str> = body.argv.iter().chain(&item).map(String::as_str).collect();
+        let command = words.join(" ");
+        let script = attachments::script(body).map(|(_, text)| text);
+        texts.extend(words.iter().copied().chain(script));
         texts.extend(spec.env.iter().map(|(_, value)| value.as_str()));
         let mut private_dirs = Vec::new();
         for dir in self.dirs.iter().filter(|dir| !needed.iter().any(|path| dir.is_called(path))) {
@@ -72,6 +76,7 @@ impl TemporaryDirs {
             };
             for beginning in dir.beginnings(&spec.cwd) {
                 texts.iter().for_each(|text| collect_names(text, &beginning, &mut private));
+                private.outputs.extend(unread_outputs(script.unwrap_or(&command), &beginning));
             }
             private_dirs.push(private);
         }
@@ -127,11 +132,47 @@ fn ends_within_path(text: &str) -> bool {
     before_word.len() < text.len() && before_word.ends_with(['/', '$'])
 }
 
+/// For each path that has this `beginning`, the text before it and the longest name that its next component can have.
+fn find_paths<'a>(text: &'a str, beginning: &str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    text.match_indices(beginning).filter(|(at, _)| !ends_within_path(&text[..*at])).map(|(at, found)| {
+        let rest = text[at + found.len()..].trim_start_matches('/').trim_start_matches("./");
+        (&text[..at], rest[..rest.floor_char_boundary(MAX_NAME_BYTES)].split(['/', '\n']).next().unwrap_or_default())
+    })
+}
+
+/// The entries that only the last command of a script names, and only as the value of an option such as `--output_dir`.
+/// Nothing else can copy them to a place that lasts.
+fn unread_outputs(script: &str, beginning: &str) -> BTreeSet<String> {
+    let script = script.replace("\\\n", " ");
+    let last_command_at = script.trim_end().rfind(['\n', ';', '&', '|']).unwrap_or(0);
+    let mut outputs = BTreeSet::new();
+    let mut others = BTreeSet::new();
+    for (before, component) in find_paths(&script, beginning) {
+        let after_name = component.trim_start_matches(is_name_char);
+        let name = component[..component.len() - after_name.len()].to_owned();
+        let is_complete = !after_name.trim_start_matches('"').starts_with(WILDCARDS);
+        if is_complete && before.len() > last_command_at && ends_with_output_option(before) {
+            outputs.insert(name);
+        } else {
+            others.insert(name);
+        }
+    }
+    // An empty name is the whole directory, or any entry of it.
+    if others.contains("") { BTreeSet::new() } else { &outputs - &others }
+}
+
+/// Whether the text ends like `--save-dir ` or `trainer.output=`, outside a comment.
+fn ends_with_output_option(text: &str) -> bool {
+    let line = text.rsplit('\n').next().unwrap_or_default().trim_end_matches(['"', '\'']);
+    let word = line.split_whitespace().next_back().unwrap_or_default();
+    let is_option = word.starts_with("--") || line.ends_with('=');
+    let names_output = word.split(['-', '_', '.', '=']).any(|part| OUTPUT_WORDS.contains(&part));
+    is_option && names_output && !line.trim_start().starts_with('#')
+}
+
 /// Adds what follows each `beginning` in the text. Where a name ends is not certain, so it adds every likely reading.
 fn collect_names(text: &str, beginning: &str, private: &mut PrivateDir) {
-    for (at, _) in text.match_indices(beginning).filter(|(at, _)| !ends_within_path(&text[..*at])) {
-        let rest = text[at + beginning.len()..].trim_start_matches('/').trim_start_matches("./");
-        let component = rest[..rest.floor_char_boundary(MAX_NAME_BYTES)].split(['/', '\n']).next().unwrap_or_default();
+    for (_, component) in find_paths(text, beginning) {
         let ends = component.match_indices(|letter| !is_name_char(letter)).map(|(end, _)| end);
         private.names.extend(ends.chain([component.len()]).map(|end| component[..end].to_owned()));
         let after_name = component.trim_start_matches(is_name_char);
@@ -194,5 +235,27 @@ mod tests {
             assert_eq!(names_in(text).prefixes, BTreeSet::from([prefix.to_owned()]), "{text}");
         }
         assert!(names_in("ls /tmp/ /tmp/a/$X; echo $Y").prefixes.is_empty());
+    }
+
+    #[test]
+    fn an_output_counts_only_if_nothing_else_in_the_job_can_read_it() {
+        for text in [
+            "train.py --output_dir /tmp/run --lr 1",
+            "train.py --save-dir='/tmp/run/7'",
+            "train.py trainer.output=/tmp/run",
+            "train.py \\\n  --out /tmp/run/a \\\n  --save /tmp/run/b\n",
+        ] {
+            assert_eq!(unread_outputs(text, "/tmp/"), BTreeSet::from(["run".to_owned()]), "{text}");
+        }
+        for text in [
+            "train.py --out /tmp/run && evaluate.py",
+            "trap 'cp -r /tmp/run .' EXIT; train.py --out /tmp/run",
+            "trap 'cp -r /tmp/* .' EXIT; train.py --out /tmp/run",
+            "train.py --out /tmp/run-$ID",
+            "train.py --cache_dir /tmp/run --timeout /tmp/b",
+            "# train.py --out /tmp/run",
+        ] {
+            assert!(unread_outputs(text, "/tmp/").is_empty(), "{text}");
+        }
     }
 }

@@ -78,6 +78,9 @@ pub(super) fn setup_failure(error: &io::Error) -> Outcome {
     if work_mount::is_replaced_input(error) || private_tmp::is_hidden_entry(error) {
         return Outcome::LaunchFailed { node_fault: false, in_vain: false, why: error.to_string() };
     }
+    if private_tmp::is_lost_output(error) {
+        return Outcome::LaunchFailed { node_fault: false, in_vain: true, why: error.to_string() };
+    }
     node_fault("shim", error)
 }
 

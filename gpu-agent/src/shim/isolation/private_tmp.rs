@@ -30,6 +30,19 @@ struct HiddenEntry {
     error: io::Error,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the job's output in {} would be deleted when it ends, since each job has its own temporary files. Give a path \
+     in the job's directory instead, or one below $TMPDIR if you do not need that output",
+    .0.display()
+)]
+struct LostOutput(PathBuf);
+
+/// Whether [`attach`] failed because the job would lose its output.
+pub fn is_lost_output(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<LostOutput>())
+}
+
 /// Whether [`attach`] failed because of an entry that the job names.
 pub fn is_hidden_entry(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<HiddenEntry>())
@@ -44,6 +57,9 @@ pub fn attach(ranks: &[&Spec]) -> io::Result<()> {
         names.extend(own_entries_with_prefix(dir, first)?);
         for spec in ranks {
             names.extend(create_outputs(dir, spec)?);
+        }
+        if let Some(output) = dir.outputs.iter().find(|output| !is_on_node(dir, output)) {
+            return Err(io::Error::other(LostOutput(dir.path.join(output))));
         }
         let of_node = File::open(&dir.path)?;
         replace(dir, &of_node)?;
@@ -71,6 +87,11 @@ pub fn filled_named_paths(spec: &Spec) -> Vec<String> {
         paths.extend(filled.map(|name| dir.path.join(name).display().to_string()));
     }
     paths
+}
+
+/// A name may go on after a space, so each of its readings counts.
+fn is_on_node(dir: &PrivateDir, output: &str) -> bool {
+    dir.names.iter().any(|name| name.starts_with(output) && dir.path.join(name).symlink_metadata().is_ok())
 }
 
 fn is_entry_name(name: &OsStr) -> bool {
