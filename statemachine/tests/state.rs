@@ -1,7 +1,7 @@
 //! The state, its storage, and stories of jobs. One program, since each links for seconds.
 
+mod documented_limits;
 mod keyspace;
-mod limits_page;
 mod random_log;
 mod random_state;
 mod recorded_logs;
