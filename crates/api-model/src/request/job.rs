@@ -109,7 +109,8 @@ pub struct JobRequest {
     #[schemars(description = "How CUDA_VISIBLE_DEVICES identifies GPUs; defaults to uuid")]
     pub gpu_ids: String,
     /// Set RANK, LOCAL_RANK, WORLD_SIZE and related variables: `on`, `off` for frameworks that launch
-    /// their own processes, or `auto` to set them only if the job has several ranks [default: auto]
+    /// their own processes, or `auto` to set them if the job has several ranks or its scripts expect them
+    /// [default: auto]
     #[arg(long, value_name = "on|off|auto", value_parser = rank_variables())]
     #[arg(help_heading = MACHINES, hide_possible_values = true)]
     #[schemars(
@@ -311,7 +312,7 @@ pub struct JobRequest {
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     pub env_file: Vec<String>,
-    /// Variables to copy from your environment: none, all, or names and patterns such as 'HF_*' [default: an activated Python or conda environment]
+    /// Variables to copy from your environment: none, all, or names and patterns such as 'HF_*' [default: an activated Python or conda environment, and the variables that the job's scripts read]
     #[arg(long, value_name = "none|all|NAMES")]
     #[serde(skip)]
     pub export: Option<String>,

@@ -39,7 +39,7 @@ pub struct ServiceOptions {
     /// Stop the old instances before the new ones are ready, so that the rollout needs no spare GPUs
     #[arg(long)]
     pub recreate: bool,
-    /// Also let the members of this tenant call the service; without a member list, that is every user
+    /// Also let the members of this tenant call the service
     #[arg(long, value_name = "TENANT")]
     pub allow_tenant: Option<String>,
 }

@@ -58,8 +58,8 @@ pub struct Args {
 
 pub const AFTER_HELP: &str = "\
 If a job has no working directory, each attempt starts in a new one on its node.
-The node keeps files there as long as the output: `ares show` gives the date. A
-low disk or `ares rm` deletes them sooner, and an input stays while it is in use.
+The node keeps files there as long as the output: `ares show` gives the date.
+`ares rm` deletes them sooner, and an input stays while it is in use.
 
 EXAMPLES:
   ares fetch 17 model.pt                # download model.pt to the current directory

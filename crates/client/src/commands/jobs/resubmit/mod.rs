@@ -32,7 +32,7 @@ use overrides::Overrides;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. The new job continues from the old one's directory, unless that job succeeded or you change what it computes; --resume continues anyway. A job with --persist or a recorded checkpoint always continues, and a change to what it computes needs --resume or --afresh. It keeps only its dependencies on jobs that have not ended or are resubmitted with it.
+The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. The new job continues from the old one's directory, unless that job succeeded or you change what it computes; --resume continues anyway. A job with --persist also continues after a success. For such a job, or one with a recorded checkpoint, a change to what it computes needs --resume or --afresh. It keeps only its dependencies on jobs that have not ended or are resubmitted with it.
 
 EXAMPLES:
   ares resubmit 16 --time-limit 8h       # resume job 16 with more time
