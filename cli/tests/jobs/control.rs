@@ -92,6 +92,9 @@ fn tenants(cluster: &Cluster) {
     much.says(&["guaranteed more GPUs than exist: 20 v100, of which the cluster has 8"]);
     cluster.ares(&["tenant", "set", "lab", "--guarantee", ""]).ok();
 
+    for option in ["--guarantee", "--limit-types"] {
+        cluster.ares(&["tenant", "set", "lab", option, "v100-32gb:2"]).refused(2, &["INVALID_SPEC"]);
+    }
     let mistyped = cluster.ares(&["tenant", "set", "lab", "--limit-types", "v10:2"]).ok();
     mistyped.says(&["No node has GPUs of type v10"]);
     cluster.ares(&["tenant", "set", "lab", "--limit-types", ""]).ok();

@@ -95,7 +95,8 @@ impl State {
         shape.set_gpu_types(&wanted);
     }
 
-    fn type_and_size<'n>(&self, name: &'n str) -> (&'n str, Option<u16>) {
+    /// Splits a name such as `a100-80gb`, unless nodes call their type so.
+    pub fn type_and_size<'n>(&self, name: &'n str) -> (&'n str, Option<u16>) {
         match split_size(name) {
             Some((base, gb)) if self.meta.level >= 3 && !self.is_registered_type(name) => (base, Some(gb)),
             _ => (name, None),

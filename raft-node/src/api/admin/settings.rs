@@ -209,6 +209,22 @@ pub(super) fn check_wildcard(state: &State, set: &SetTenant) -> Result<(), Statu
     Ok(())
 }
 
+/// A tenant's GPUs are counted by type, so a count for one size of a type would bind nothing.
+pub(super) fn check_gpu_sizes(state: &State, set: &SetTenant) -> Result<(), Status> {
+    for name in set.guaranteed.iter().chain(&set.limit_by_type).flat_map(|counts| counts.keys()) {
+        let (gpu_type, size) = state.type_and_size(name);
+        if size.is_some() && state.gpu_type(gpu_type).is_some() {
+            let detail = format!(
+                "tenant {}: guarantee and limit-types count GPUs by type, so write {gpu_type} for {name}. A cap of a \
+                 rule in the site file can limit one size",
+                set.name
+            );
+            return Err(proto::error::refusal(proto::reason::INVALID_SPEC, detail));
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn partition(request: &v1::Partition) -> Result<Partition, Status> {
     let mut fields = FieldErrors::default();
     let constraint = request.constraint.parse().map_err(|what: String| fields.refuse("constraint", what));

@@ -26,6 +26,7 @@ pub(super) async fn apply(api: &Api, request: Request<v1::ApplySiteRequest>) -> 
     let state = api.read(v1::ReadMode::Linearizable as i32).await?;
     for set in &mut change.site.tenants {
         settings::check_wildcard(&state, set)?;
+        settings::check_gpu_sizes(&state, set)?;
         keep_direct_members(&state, set);
     }
     if !state.is_at_latest_level() {

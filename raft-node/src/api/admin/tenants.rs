@@ -12,7 +12,7 @@ use statemachine::{GpuTypeId, RequestId, State, TenantId};
 use tonic::{Request, Response, Status};
 
 use super::change_log::Author;
-use super::settings::{check_wildcard, partition, policy_reply, set_policy, set_priority, set_tenant, tenant_reply};
+use super::settings::{check_gpu_sizes, check_wildcard, partition, policy_reply, set_policy, set_priority, set_tenant, tenant_reply};
 use super::{exceeding_jobs, site};
 use crate::api::Api;
 use crate::api::jobs::view;
@@ -25,6 +25,7 @@ impl v1::tenants_server::Tenants for Api {
         let id = request_id(&request.request_id)?;
         let set = set_tenant(request)?;
         self.replica.with_state(|state| check_wildcard(state, &set))?;
+        self.replica.with_state(|state| check_gpu_sizes(state, &set))?;
         let exceeding = self.change_limits(&author, id, Command::SetTenant(Box::new(set))).await?;
         Ok(Response::new(v1::SetTenantReply { exceeding }))
     }

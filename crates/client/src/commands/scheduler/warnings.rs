@@ -92,7 +92,7 @@ fn about_site(site: &v1::Site, facts: &ClusterFacts) -> Vec<String> {
 }
 
 /// A job can ask for `a100-80gb`, which nodes report as `a100`.
-fn without_size(gpu_type: &str) -> &str {
+pub(crate) fn without_size(gpu_type: &str) -> &str {
     let is_size = |suffix: &str| suffix.strip_suffix("gb").is_some_and(|number| number.parse::<u16>().is_ok());
     gpu_type.rsplit_once('-').filter(|(_, suffix)| is_size(suffix)).map_or(gpu_type, |(model, _)| model)
 }

@@ -12,6 +12,7 @@ use super::qos_limits::QosLimits;
 use super::record::{Setting, effective};
 use super::rules::{Names, Rules, Scope};
 use super::{names, nodes, values};
+use crate::commands::scheduler::warnings::without_size;
 
 const MAX_BUDGET_HOURS: u64 = 1_000_000_000;
 
@@ -67,6 +68,10 @@ fn budget(account: &Account, cluster: &Cluster, table: &mut Value) {
 fn set_tenant_limit(quantity: &Quantity, amount: u64, setting: &Setting, table: &mut Value) -> bool {
     let key = match quantity {
         Quantity::Gpus => "limit-gpus",
+        // Only a rule can cap one size of a type.
+        Quantity::GpusOfType(name) if without_size(&names::resource_name(name)) != names::resource_name(name) => {
+            return false;
+        }
         Quantity::GpusOfType(_) => "limit-types",
         Quantity::Cores => "limit-cores",
         Quantity::Mem => "limit-mem",

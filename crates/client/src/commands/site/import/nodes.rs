@@ -8,6 +8,7 @@ use super::names;
 use super::record::{Kind, Record, Setting, effective, of_kind};
 use super::values::{self, MAX_NODES, host_list};
 use crate::exit::Failure;
+use crate::commands::scheduler::warnings::without_size;
 
 /// A node has at most 32, and its agent adds some.
 const MAX_LABELS: usize = 30;
@@ -154,7 +155,7 @@ fn feature_label<'a>(feature: &'a str, setting: &Setting) -> Option<(&'a str, &'
 
 /// Whether the agent may well give a GPU this type: `a100` or `rtx4090`, but not `tesla` or `nvidia_a100`.
 pub(super) fn check_gpu_type(gpu_type: &str, setting: &Setting) {
-    let model = gpu_type.split_once('-').filter(|(_, size)| size.ends_with("gb")).map_or(gpu_type, |(model, _)| model);
+    let model = without_size(gpu_type);
     let is_plain = model.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
     if !is_plain
         || !model.starts_with(|c: char| c.is_ascii_lowercase())
