@@ -25,9 +25,9 @@ use clap::{Args, FromArgMatches, Parser};
 use client::connect;
 use client::exit::{self, Failure};
 use client::global::Global;
+use client::job_sources::job_file;
 use client::output::{self, RequestedFormat, logging};
 use client::process::signals;
-use client::submit::job_file;
 
 use commands::{Command, help, less_common, short_help};
 

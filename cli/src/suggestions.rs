@@ -7,10 +7,10 @@ use std::num::{IntErrorKind, ParseFloatError, ParseIntError};
 use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use client::exit::Failure;
+use client::job_sources::directives::advice_for_removed;
 use client::lint::corrections;
 use client::output::humanize::quoted;
 use client::selectors::{JobRef, none_named};
-use client::submit::directives::advice_for_removed;
 
 const TERMINAL: &str =
     "use ares run --pty -- bash for a new interactive job, or ares exec --pty JOB -- bash for a shell in a running job";
@@ -107,7 +107,7 @@ fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure>
         return Some(no_option.advise(format!("did you mean {ours}?")));
     }
     if theirs == "--direct-members" {
-        return Some(no_option.advise(client::commands::scheduler::tenant::NO_DIRECT_MEMBERS));
+        return Some(no_option.advise(client::commands::policies::tenant::NO_DIRECT_MEMBERS));
     }
     let names_users = ["--users", "--user", "--members"].contains(&theirs);
     let advice = sentence(theirs)

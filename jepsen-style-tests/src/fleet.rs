@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use gpu_agent::agent::cluster::session::{LogThrottle, RPC_TIMEOUTS, Session, SessionEvent, for_commit};
 use gpu_agent::agent::core::part::RankState;
 use gpu_agent::agent::core::{Action, AttemptListing, Core, Event, Launch, lease};
+use gpu_agent::agent::leader_client::session::{LogThrottle, RPC_TIMEOUTS, Session, SessionEvent, for_commit};
 use gpu_agent::clock::boot_ms;
 use gpu_agent::ipc::record::{Cause, Exit, Outcome, ResourceUsage};
 use proto::client::Jitter;

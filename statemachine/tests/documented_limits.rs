@@ -83,7 +83,9 @@ fn computed(source: &str, expression: &str) -> u64 {
 fn documented_limits_match_the_source_code() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut documented = BTreeSet::from(INNER.map(String::from));
-    for path in pages(&root.join("docs")).into_iter().chain(["SECURITY.md", "CONTRIBUTING.md"].map(|name| root.join(name))) {
+    for path in
+        pages(&root.join("docs")).into_iter().chain(["SECURITY.md", "CONTRIBUTING.md"].map(|name| root.join(name)))
+    {
         let page = read(&path);
         for (text, file, name) in values(&page) {
             let source = read(&root.join(file));

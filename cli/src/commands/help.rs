@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use client::exit::{Failure, Outcome};
+use client::job_sources::job_file::schema::schema;
 use client::output;
-use client::submit::job_file::schema::schema;
 
 use super::help_topics::{ENVIRONMENT, EXIT_CODES, SCRIPTING};
 use super::less_common;

@@ -95,7 +95,7 @@ fn list_last(mut command: Command, path: &str) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use client::submit::job_file::schema::schema;
+    use client::job_sources::job_file::schema::schema;
 
     use super::*;
 

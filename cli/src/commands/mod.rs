@@ -20,14 +20,14 @@ use client::commands::jobs::{
     attach, cancel, control, exec, fetch, forward, init, logs, resubmit, rm, run, show, ssh, submit, update, wait, why,
 };
 use client::commands::nodes::{node, topology};
-use client::commands::scheduler::{license, partition, policy, priority, reservation, rules, tenant};
+use client::commands::policies::{license, partition, policy, priority, reservation, rules, tenant};
 use client::commands::status::{history, queue, report, top};
 use client::commands::{bench, federation, services, site, verify};
 use client::exit::{Failure, Outcome};
 use client::global::Global;
+use client::job_sources::args::{DevArgs, RunArgs, SubmitArgs};
+use client::job_sources::job_file::ExpandedArgs;
 use client::output::RequestedFormat;
-use client::submit::args::{DevArgs, RunArgs, SubmitArgs};
-use client::submit::job_file::ExpandedArgs;
 
 use crate::daemon::{agent, backup, dev, doctor, gate, join, server, setup, stop_jobs};
 

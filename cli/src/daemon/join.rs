@@ -14,7 +14,7 @@ use client::connect::local_replica::data_dir;
 use client::connect::{address, is_loopback, runtime};
 use client::exit::{FAILURE, Failure, Outcome, in_one_line};
 use client::global::Global;
-use gpu_agent::agent::cluster::{enrollment, identity};
+use gpu_agent::agent::leader_client::{enrollment, identity};
 use job_runtime::atomic_file::{self, Durability};
 use proto::{Client, Identity, Secret, names, v1};
 use raft_node::server::has_joined;

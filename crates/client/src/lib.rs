@@ -1,6 +1,6 @@
 //! The client commands of `ares`. They must stay portable to macOS, and depend on neither the replica nor the agent.
 //!
-//! `commands` has the commands by subject, and no other module imports it. A submission passes through `submit` (scripts
+//! `commands` has the commands by subject, and no other module imports it. A submission passes through `job_sources` (scripts
 //! and job files), `job` (options) and `lint` (likely mistakes). `connect` calls the replicas, and `agents` the agents.
 
 // The standard macros escape nothing, and panic on a closed pipe or a full disk.
@@ -32,8 +32,8 @@ pub mod config;
 pub mod connect;
 pub mod exit;
 pub mod global;
-pub mod input;
 pub mod job;
+pub mod job_sources;
 pub mod lint;
 pub mod messages;
 pub mod output;
@@ -42,6 +42,6 @@ pub mod process;
 pub mod requirements;
 pub mod selectors;
 pub mod settings;
-pub mod submit;
 pub mod upload;
+pub mod user_text;
 pub mod values;

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::config;
 use crate::exit::{FAILURE, Failure, NOT_FOUND};
-use crate::input::excerpt::Source;
+use crate::user_text::excerpt::Source;
 
 /// The keys of the file, in display order. Keys of later releases are ignored and left in the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]

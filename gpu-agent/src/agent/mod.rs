@@ -1,7 +1,6 @@
 //! The agent joins a cluster, runs attempts, keeps their leases and reports their ends. All its decisions are in the
 //! pure [`core`]; the rest of this module is the I/O around it.
 
-pub mod cluster;
 pub mod containers;
 pub mod core;
 pub mod data_dir;
@@ -10,6 +9,7 @@ pub mod fetch_workers;
 pub mod files;
 pub mod health;
 pub mod launch;
+pub mod leader_client;
 pub mod node;
 pub mod port_guard;
 mod recovery;
@@ -35,16 +35,16 @@ use tokio::sync::{Notify, watch};
 use trust::Ca;
 
 use crate::ipc::record::Containment;
-use cluster::identity;
 use containers::{EngineStatus, RuntimeChoice};
 use health::gpu_users::IgnoredProcesses;
 use health::{gpu_monitor, prolog_epilog, site_checks};
 use launch::{ports, shims};
+use leader_client::identity;
 use node::custom_devices::DeviceDeclaration;
 use recovery::foreign_namespace;
 
-pub use cluster::advertised_address::host_name;
 pub use event_loop::run;
+pub use leader_client::advertised_address::host_name;
 
 /// How long the output of an ended attempt is kept.
 pub const DEFAULT_OUTPUT_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);

@@ -1,7 +1,7 @@
 //! The settings that an agent refuses. Its start and `ares config check` both use these checks.
 
-use super::cluster::enrollment;
-use super::cluster::identity::Membership;
+use super::leader_client::enrollment;
+use super::leader_client::identity::Membership;
 use super::{Error, Options};
 
 /// What a start would refuse, as far as another process can tell. What it cannot tell passes, since an error blocks a reload.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gpu_agent::agent::cluster::session::{LogThrottle, Session, SessionEvent};
+use gpu_agent::agent::leader_client::session::{LogThrottle, Session, SessionEvent};
 use proto::{Client, Identity, v1};
 use tokio::sync::mpsc;
 

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use client::config::{self, format_key};
 use client::connect::local_replica::{data_dir, list_setting, setting};
 use client::global::Global;
-use client::input::excerpt::Source;
+use client::user_text::excerpt::Source;
 use job_runtime::own_binary;
 use serde_json::Value;
 

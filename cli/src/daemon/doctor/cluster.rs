@@ -7,7 +7,7 @@ use client::connect::{client, servers, timeout, tls, users_ca};
 use client::exit::Failure;
 use client::global::Global;
 use client::settings::SYSTEM_FILE;
-use gpu_agent::agent::cluster::enrollment;
+use gpu_agent::agent::leader_client::enrollment;
 use gpu_agent::clock::wall_ms;
 use proto::{Client, Identity, v1};
 use tokio::net::TcpStream;

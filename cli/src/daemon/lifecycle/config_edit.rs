@@ -9,7 +9,7 @@ use clap::ArgAction;
 use clap::parser::ValueSource;
 use client::config::with_key;
 use client::exit::{FAILURE, Failure, in_one_line};
-use client::input::excerpt::Source;
+use client::user_text::excerpt::Source;
 use job_runtime::atomic_file::{Durability, PRIVATE_MODE, Replacement};
 use serde_json::{Value, json};
 

@@ -12,8 +12,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, Parser};
 use client::config::{self, Table, Value};
 use client::exit::{Failure, in_one_line};
-use client::input::excerpt::Source;
-use client::submit::command_line::overrides;
+use client::job_sources::command_line::overrides;
+use client::user_text::excerpt::Source;
 
 use super::rollback;
 use crate::Cli;

@@ -70,7 +70,7 @@ pub fn ca_key(dir: &Path) -> String {
 /// The exit code of an agent that failed.
 pub fn agent_code(error: &gpu_agent::Error) -> u8 {
     use gpu_agent::Error;
-    use gpu_agent::agent::cluster::identity::Error::{InUse, OtherCluster, Replicas};
+    use gpu_agent::agent::leader_client::identity::Error::{InUse, OtherCluster, Replicas};
     match error {
         Error::Refused(refusal) => Failure::from(refusal.clone()).code,
         Error::Exposed { .. } | Error::Rights(_) | Error::Gpus(_) => USAGE,

@@ -24,7 +24,7 @@ use super::steps::is_cut;
 use crate::connect::calls::cancel;
 use crate::connect::user;
 use crate::exit::{IO_ERROR, Outcome};
-use crate::input::stdin::{MAX_CHUNK_BYTES, Peek, is_waiting};
+use crate::user_text::stdin::{MAX_CHUNK_BYTES, Peek, is_waiting};
 
 /// Bytes kept for the job's next attempt, which reads the input from the beginning.
 const MAX_REPLAY_BYTES: usize = 64 << 20;

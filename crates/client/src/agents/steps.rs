@@ -27,10 +27,10 @@ use super::source::{OutputSelector, Source, agent_timeout, check_rank, in_time, 
 use crate::connect::calls::{STATUS_TIMEOUT, known};
 use crate::connect::follow::{Follower, adopted_job};
 use crate::exit::{CONFLICT, FAILURE, Failure, INTERRUPTED, Outcome, UNAVAILABLE};
-use crate::input::stdin::MAX_CHUNK_BYTES;
 use crate::messages::attempts::ended_within;
 use crate::output;
 use crate::process::terminal::{self, Console, Event};
+use crate::user_text::stdin::MAX_CHUNK_BYTES;
 
 /// Reading pauses at this many bytes of unconsumed input, which is half of what a node accepts.
 const WINDOW: usize = 2 << 20;

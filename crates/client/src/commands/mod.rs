@@ -7,7 +7,7 @@ pub mod coordination;
 pub mod federation;
 pub mod jobs;
 pub mod nodes;
-pub mod scheduler;
+pub mod policies;
 pub mod services;
 pub mod site;
 pub mod status;

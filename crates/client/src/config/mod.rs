@@ -15,7 +15,7 @@ pub use toml::de::{DeTable as Table, DeValue as Value};
 pub use write::{format_key, format_value, with_key};
 
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
+use crate::user_text::excerpt::Source;
 
 /// A key with its value.
 pub struct Entry<'a> {
@@ -40,7 +40,7 @@ pub fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Failure> {
 }
 
 fn slip(source: &Source, error: &toml::de::Error) -> Option<Failure> {
-    crate::input::slips::in_text(source, error.span()?.start)
+    crate::user_text::slips::in_text(source, error.span()?.start)
 }
 
 fn located(source: &Source, error: &toml::de::Error) -> Failure {

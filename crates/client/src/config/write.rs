@@ -5,7 +5,7 @@ use toml_writer::{ToTomlKey, ToTomlValue, TomlKeyBuilder, TomlStringBuilder};
 
 use super::parse;
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
+use crate::user_text::excerpt::Source;
 
 pub fn format_key(key: &str) -> String {
     let key = TomlKeyBuilder::new(key);

@@ -9,7 +9,7 @@ use trust::Ca;
 
 use crate::exit::{FAILURE, Failure};
 use crate::global::Global;
-use crate::input::excerpt::Source;
+use crate::user_text::excerpt::Source;
 
 /// The text of a file that a replica keeps for others in its directory, such as its `env`.
 pub fn read(dir: &Path, name: &str) -> Result<String, Failure> {

@@ -17,11 +17,11 @@ use crate::connect::calls::ahead_ms;
 use crate::connect::feature_level::require_level_of;
 use crate::exit::Failure;
 use crate::global::Global;
-use crate::input::stdin::is_waiting;
+use crate::job_sources::slurm_traits::SlurmTraits;
 use crate::output::humanize::signal_number;
 use crate::selectors::add_parent_input;
 use crate::settings::{self, Start};
-use crate::submit::slurm_traits::SlurmTraits;
+use crate::user_text::stdin::is_waiting;
 use crate::values::{
     duration_ms, lease_ms, node_names, optional_ms, rate_mbps, size_mib, stall_timeout_ms, unix_ms, with_unit_ms,
 };

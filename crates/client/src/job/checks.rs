@@ -6,8 +6,8 @@ use proto::v1;
 use super::scripts::Scripts;
 use super::{JobArgs, environment, needed_variables};
 use crate::exit::Failure;
+use crate::job_sources::command_line::Line;
 use crate::lint;
-use crate::submit::command_line::Line;
 
 /// Adds the variables that the job reads, refuses it if it would not do what its user meant, and prints the notes.
 pub fn complete(job: &JobArgs, spec: &mut v1::JobSpec) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 
 use api_model::job_name::{self, file_name};
 
-use crate::input::shell_script;
+use crate::user_text::shell_script;
 
 /// Programs that run another one, or a file that they are given.
 const LAUNCHERS: [&str; 27] = [

@@ -6,8 +6,8 @@ use std::path::{Component, Path, PathBuf};
 use proto::v1;
 
 use crate::exit::{FAILURE, Failure};
-use crate::input::shell_script;
 use crate::settings::{self, Start};
+use crate::user_text::shell_script;
 
 /// Programs that read a file in the current directory without being given its name.
 const IMPLICIT_FILES: [(&str, &[&str]); 6] = [

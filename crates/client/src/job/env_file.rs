@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use crate::exit::{Failure, USAGE};
-use crate::input::excerpt::Source;
+use crate::user_text::excerpt::Source;
 
 /// Of all `${NAME}` in a file together, since each line can double a value.
 const MAX_EXPANSION_BYTES: usize = 1 << 20;

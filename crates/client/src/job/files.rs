@@ -9,7 +9,7 @@ use proto::v1;
 use super::{directory, sweep};
 use crate::array;
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
+use crate::user_text::excerpt::Source;
 
 /// Reads the file of a sweep. Call it once: the file may be a pipe.
 pub(super) fn read_items(request: &JobRequest) -> Result<Option<Items>, Failure> {

@@ -8,8 +8,8 @@ use proto::v1;
 use super::scripts::{Script, Scripts};
 use super::{environment, python_path};
 use crate::exit::Failure;
-use crate::input::{shell_parts, shell_script, variable_reads};
 use crate::lint::script_startup::is_login_shell;
+use crate::user_text::{shell_parts, shell_script, variable_reads};
 
 /// Variables such as `DISPLAY`, which are meaningless on another host.
 const OF_THE_SESSION: [&str; 7] =

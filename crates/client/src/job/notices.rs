@@ -4,8 +4,8 @@ use proto::v1;
 
 use super::{JobArgs, directory, mail, scripts};
 use crate::array;
-use crate::input::stdin::is_waiting;
 use crate::lint;
+use crate::user_text::stdin::is_waiting;
 
 /// A job that the cluster has accepted.
 pub(crate) struct Accepted<'a> {

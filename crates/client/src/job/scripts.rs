@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use job_runtime::script::first_line;
 use proto::v1;
 
-use crate::input::shell_script::{self, is_shell};
-use crate::input::{shell_parts, variable_reads};
+use crate::user_text::shell_script::{self, is_shell};
+use crate::user_text::{shell_parts, variable_reads};
 
 /// Programs whose first argument is a script.
 const INTERPRETERS: [&str; 7] = ["python", "bash", "sh", "zsh", "perl", "ruby", "node"];

@@ -7,9 +7,9 @@ use serde_json::value::RawValue;
 use vocabulary::Cause;
 
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
-use crate::input::shell_script::code;
-use crate::input::slips;
+use crate::user_text::excerpt::Source;
+use crate::user_text::shell_script::code;
+use crate::user_text::slips;
 
 /// The cluster's limit on a job's command, variables and items together.
 const MAX_BODY_KIB: usize = 256;

@@ -3,8 +3,8 @@
 use super::unexpanded_variables::in_shell;
 use super::{Submission, refuse};
 use crate::exit::Failure;
-use crate::input::shell_parts;
-use crate::input::shell_script::{self, plain};
+use crate::user_text::shell_parts;
+use crate::user_text::shell_script::{self, plain};
 
 const INDEX: &str = "$ARES_TASK_INDEX";
 

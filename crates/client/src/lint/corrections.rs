@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use super::script_startup::command_of;
 use crate::exit::Failure;
-use crate::input::shell_script::is_variable;
 use crate::output::humanize::quoted;
+use crate::user_text::shell_script::is_variable;
 
 /// The line for a command that lacks the `--` before its first word.
 pub fn with_dashes(first: &str, args: &[OsString]) -> String {

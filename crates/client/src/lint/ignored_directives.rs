@@ -2,11 +2,11 @@
 
 use super::{Submission, refuse};
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
 use crate::job::scripts::{Script, attached_script, is_interpreter};
+use crate::job_sources::command_line::Line;
+use crate::job_sources::directives::{goes_before, has_some, parse_directives};
 use crate::output::humanize::quoted;
-use crate::submit::command_line::Line;
-use crate::submit::directives::{goes_before, has_some, parse_directives};
+use crate::user_text::excerpt::Source;
 
 pub(super) fn check(job: &Submission) -> Result<(), Failure> {
     let Some(script) = &job.scripts.main else { return Ok(()) };

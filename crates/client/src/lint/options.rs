@@ -4,8 +4,8 @@ use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
 
 use super::{Submission, refuse};
 use crate::exit::Failure;
-use crate::input::shell_script;
-use crate::submit::command_line::Line;
+use crate::job_sources::command_line::Line;
+use crate::user_text::shell_script;
 
 pub(super) fn check(job: &Submission) -> Result<(), Failure> {
     check_empty_words(job.typed)?;

@@ -8,11 +8,11 @@ use proto::v1;
 
 use super::{Submission, refuse, script_startup};
 use crate::exit::Failure;
-use crate::input::shell_script;
 use crate::job::environment::{find_in_path, is_on_path_of_job};
 use crate::job::scripts::{attached_script, is_interpreter};
+use crate::job_sources::command_line::Line;
 use crate::output::humanize::quoted;
-use crate::submit::command_line::Line;
+use crate::user_text::shell_script;
 
 pub(super) fn check(job: &Submission) -> Result<(), Failure> {
     let Some(program) = job.body.argv.first() else { return Ok(()) };

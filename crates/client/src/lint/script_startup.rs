@@ -8,9 +8,9 @@ use job_runtime::script::{first_line, has_crlf};
 
 use super::{Submission, refuse};
 use crate::exit::Failure;
-use crate::input::{shell_parts, shell_script, variable_reads};
 use crate::job::scripts::Script;
 use crate::output::humanize::{quoted, signal_name};
+use crate::user_text::{shell_parts, shell_script, variable_reads};
 
 /// Begins text files of some editors on Windows.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";

@@ -4,8 +4,8 @@ use job_runtime::own_binary;
 
 use super::{Submission, refuse};
 use crate::exit::Failure;
-use crate::input::{shell_parts, shell_script, variable_reads};
 use crate::job::environment::find_in_path;
+use crate::user_text::{shell_parts, shell_script, variable_reads};
 
 const INDEX: &str = "SLURM_ARRAY_TASK_ID";
 /// Slurm's variables, and the variables of Ares that replace them.

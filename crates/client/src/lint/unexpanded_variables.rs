@@ -6,9 +6,9 @@ use job_runtime::variables::{PORT, RANK_VARIABLES, RESERVED_VARIABLES};
 use super::slurm_usage::ares_variable;
 use super::{Submission, refuse};
 use crate::exit::Failure;
-use crate::input::shell_script::{self, named, plain};
 use crate::job::scripts::attached_script;
 use crate::output::humanize::quoted;
+use crate::user_text::shell_script::{self, named, plain};
 
 pub(super) fn check(job: &Submission) -> Result<(), Failure> {
     let argv = &job.body.argv;

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use super::signals::Signals;
 use crate::exit::{Failure, HUNG_UP, INTERRUPTED, TERMINATED};
-use crate::input::stdin::Peek;
+use crate::user_text::stdin::Peek;
 
 /// Ctrl-], which detaches when repeated quickly.
 const ESCAPE: u8 = 0x1d;

@@ -11,8 +11,8 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::{git, git_pattern};
 use crate::exit::Failure;
-use crate::input::excerpt::with_line_feeds;
-use crate::input::file::decode_lossy;
+use crate::user_text::excerpt::with_line_feeds;
+use crate::user_text::file::decode_lossy;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 

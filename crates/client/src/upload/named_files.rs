@@ -6,7 +6,7 @@ use proto::v1;
 
 use super::listing::{Kind, Listing, is_always_excluded, is_data_link, is_dotenv};
 use crate::exit::Failure;
-use crate::input::shell_script;
+use crate::user_text::shell_script;
 
 const INTERPRETERS: [&str; 5] = ["python", "python3", "torchrun", "bash", "sh"];
 const OUTPUT_WORDS: [&str; 6] = ["out", "outfile", "output", "save", "log", "logfile"];

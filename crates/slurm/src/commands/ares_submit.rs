@@ -6,8 +6,8 @@ use client::exit::{Failure, in_one_line};
 use client::global::Global;
 use client::job::environment::chosen_export;
 use client::job::{self, FileContext, JobArgs};
-use client::submit::directives::{Directive, merged, overridden_fields};
-use client::submit::job_file::{Caller, SlurmScript};
+use client::job_sources::directives::{Directive, merged, overridden_fields};
+use client::job_sources::job_file::{Caller, SlurmScript};
 use job_runtime::steps::task_setup::OVERRIDE_PREFIX;
 
 use super::{check_clusters, sbatch};

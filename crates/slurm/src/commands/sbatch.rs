@@ -8,12 +8,12 @@ use client::connect::follow::{Follower, until_ended};
 use client::connect::{client, runtime, user};
 use client::exit::of_job;
 use client::global::Global;
-use client::input::excerpt::Source;
-use client::input::shell_script::arguments_of;
+use client::job_sources::script_lines::{Mark, directive_words, header};
+use client::job_sources::slurm_site::SiteSettings;
 use client::output::while_read;
 use client::process::interrupt_message::InterruptMessage;
-use client::submit::script_lines::{Mark, directive_words, header};
-use client::submit::slurm_site::SiteSettings;
+use client::user_text::excerpt::Source;
+use client::user_text::shell_script::arguments_of;
 use proto::{Client, v1};
 
 use super::common::COMMON;

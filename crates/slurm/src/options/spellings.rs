@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use client::array::{self, MAX_RANGES};
-use client::submit::slurm_site::SiteSettings;
+use client::job_sources::slurm_site::SiteSettings;
 use client::values::node_names;
 
 use super::dependency;

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use api_model::view::{self, Clock, Ran};
 use client::array::{all_indexes, never_started, nth_of, unheld};
+use client::job_sources::slurm_site::SiteSettings;
 use client::output::humanize::{numbered, parent};
-use client::submit::slurm_site::SiteSettings;
 use job_runtime::output_pattern::expand_pattern;
 use job_runtime::slurm_env::hostlist;
 use nix::unistd::{Group, User};

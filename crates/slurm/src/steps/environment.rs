@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use client::submit::slurm_site::SiteSettings;
+use client::job_sources::slurm_site::SiteSettings;
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::variables::{RESERVED_VARIABLES, TORCHRUN_SHUTDOWN_TIMEOUT, is_assigned_port};
 

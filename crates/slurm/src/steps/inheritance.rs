@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 
-use client::submit::slurm_site::SiteSettings;
+use client::job_sources::slurm_site::SiteSettings;
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::steps::task_setup::{LIMITS, OVERRIDE_PREFIX, TMPDIR, UNSET};
 use proto::v1;

@@ -2,7 +2,7 @@
 
 use client::array::{self, MAX_RANGES};
 use client::job::directory;
-use client::submit::slurm_site::{INHERITED, SiteSettings};
+use client::job_sources::slurm_site::{INHERITED, SiteSettings};
 use client::values::size_mib;
 use job_runtime::slurm_env::{SLOTS_BY_CORES, TASK_SLOTS};
 use job_runtime::steps::task_setup::{LIMITS, OVERRIDE_PREFIX, is_template};

@@ -4,7 +4,7 @@
 //! of all tasks on its node, in one process.
 
 use api_model::request::{GpuCount, Gpus, Input, parse_device};
-use client::submit::slurm_site::SiteSettings;
+use client::job_sources::slurm_site::SiteSettings;
 use client::values::size_mib;
 use proto::gpu_share::MILLI_PER_GPU;
 

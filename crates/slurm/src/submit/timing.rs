@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api_model::request::{Input, Warning};
 use client::connect::shown_user;
 use client::job::{dependencies, parse_signal};
-use client::submit::slurm_site::SiteSettings;
+use client::job_sources::slurm_site::SiteSettings;
 use client::values::{duration_ms, of_slurm, optional_ms};
 use proto::Client;
 

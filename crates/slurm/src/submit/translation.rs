@@ -3,9 +3,9 @@
 use api_model::request::{Input, Mount, RankVariables, mail};
 use client::connect::calls::read_mode;
 use client::job::{JobArgs, check_output_pattern, parse_mount};
+use client::job_sources::slurm_site::SiteSettings;
+use client::job_sources::slurm_traits::SlurmTraits;
 use client::partitions;
-use client::submit::slurm_site::SiteSettings;
-use client::submit::slurm_traits::SlurmTraits;
 use client::values::optional_ms;
 use proto::{Client, v1};
 

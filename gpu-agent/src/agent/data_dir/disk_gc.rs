@@ -21,7 +21,7 @@ use super::pins::Pins;
 use super::retention::{EndedAttempt, RemovalReason};
 use super::step_images::ImageEviction;
 use super::trash::Trash;
-use crate::agent::files::uploads::Uploads;
+use crate::agent::files::staging::Uploads;
 use crate::agent::files::versions::Checkpoints;
 use crate::agent::launch::launcher::LauncherRequest;
 use crate::agent::recovery::exit_journals;

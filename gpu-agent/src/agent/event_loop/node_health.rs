@@ -6,7 +6,6 @@ use proto::v1;
 use tonic::Code;
 
 use super::Agent;
-use crate::agent::cluster::session::with_advice;
 use crate::agent::core::Event;
 use crate::agent::data_dir::disk_gc::DiskStatus;
 use crate::agent::data_dir::io_watchdog::IoWatchdog;
@@ -17,6 +16,7 @@ use crate::agent::health::prolog_epilog::PrologEpilog;
 use crate::agent::health::report_queue::{TransientState, UnfitReason};
 use crate::agent::health::{facts, gpu_shares, warnings};
 use crate::agent::launch::launcher::LauncherRequest;
+use crate::agent::leader_client::session::with_advice;
 use crate::clock::boot_ms;
 use crate::discovery::{Fault, xid};
 use crate::job::environment;

@@ -6,10 +6,10 @@ use std::path::Path;
 use proto::{reason, v1};
 
 use super::Agent;
-use crate::agent::cluster::enrollment;
-use crate::agent::cluster::session::{another_cluster, for_commit, is_final, is_removed, with_advice};
 use crate::agent::containers::{LABEL, RuntimeKind};
 use crate::agent::core::{AttemptListing, Event};
+use crate::agent::leader_client::enrollment;
+use crate::agent::leader_client::session::{another_cluster, for_commit, is_final, is_removed, with_advice};
 use crate::agent::{Error, ExitReason};
 
 /// A registration with more labels is refused.

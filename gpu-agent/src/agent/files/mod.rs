@@ -2,6 +2,6 @@
 
 pub mod inputs;
 pub mod removals;
+pub(super) mod staging;
 pub mod trees;
-pub(super) mod uploads;
 pub mod versions;

@@ -25,8 +25,6 @@ use super::spawn::{Fault, Prepared, spawn};
 use super::start_monitor::{SpawnedAttempt, StartMonitor, failure, in_background};
 use super::zygote_client::Zygote;
 use crate::agent::Error;
-use crate::agent::cluster::checkpoint_relay::CheckpointRelay;
-use crate::agent::cluster::identity::{Joined, Membership};
 use crate::agent::containers::lock_in;
 use crate::agent::core::lease;
 use crate::agent::core::part::ContainerRoot;
@@ -36,9 +34,11 @@ use crate::agent::data_dir::fence::{Fence, FenceEntry, FenceState, Refusal};
 use crate::agent::data_dir::io_watchdog::IoWatchdog;
 use crate::agent::data_dir::pinned_work::WorkPaths;
 use crate::agent::data_dir::step_images;
-use crate::agent::files::{inputs, uploads};
+use crate::agent::files::{inputs, staging};
 use crate::agent::health::dir_access::DirAccess;
 use crate::agent::health::unreported_faults;
+use crate::agent::leader_client::checkpoint_relay::CheckpointRelay;
+use crate::agent::leader_client::identity::{Joined, Membership};
 use crate::agent::node::cgroup_support::CgroupSupport;
 use crate::agent::node::custom_devices::Devices;
 use crate::agent::port_guard::PortGuard;
@@ -393,7 +393,7 @@ impl Launcher {
         let reads = launch.body.input && lease.first_rank == 0;
         let input = reads.then(|| stdin::listen(&self.attempts, token));
         let input = input.transpose().map_err(Fault::node("creating the stdin socket"))?;
-        uploads::install(&self.attempts, token, &launch.body).map_err(Fault::node("upload"))?;
+        staging::install(&self.attempts, token, &launch.body).map_err(Fault::node("upload"))?;
         let work = self.pin_work(token, &launch.body, &kept).map_err(Fault::node("persistent directory"))?;
         other_dirs::replace_parent_root(&mut launch.body, &work.seen);
         let launch = &*launch;
@@ -544,7 +544,7 @@ impl Launcher {
         };
         let known_port = if launch.open { port } else { 0 };
         // A subdirectory of an upload is a user's path, which must be entered with the user's rights.
-        let cwd = uploads::subdirectory(body).map_or_else(|| PathBuf::from(&body.cwd), |dir| work.join(dir));
+        let cwd = staging::subdirectory(body).map_or_else(|| PathBuf::from(&body.cwd), |dir| work.join(dir));
         let own_cwd = cwd.as_os_str().is_empty();
         let v1::Warning { signal, before_ms } =
             body.warning.filter(|_| rank == 0 || !body.batch_signal).unwrap_or_default();

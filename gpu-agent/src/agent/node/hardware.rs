@@ -11,7 +11,7 @@ use proto::v1;
 
 use super::known_gpus::{self, KnownGpus, Resolved};
 use crate::agent::Error;
-use crate::agent::cluster::identity::Identity;
+use crate::agent::leader_client::identity::Identity;
 use crate::clock;
 use crate::discovery::cpulist::CpuList;
 use crate::discovery::machine::{Gpu, PcieClass, Survey};

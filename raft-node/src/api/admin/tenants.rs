@@ -12,7 +12,9 @@ use statemachine::{GpuTypeId, RequestId, State, TenantId};
 use tonic::{Request, Response, Status};
 
 use super::change_log::Author;
-use super::settings::{check_gpu_sizes, check_wildcard, partition, policy_reply, set_policy, set_priority, set_tenant, tenant_reply};
+use super::settings::{
+    check_gpu_sizes, check_wildcard, partition, policy_reply, set_policy, set_priority, set_tenant, tenant_reply,
+};
 use super::{exceeding_jobs, site};
 use crate::api::Api;
 use crate::api::jobs::view;

@@ -9,8 +9,8 @@ use std::process::ExitCode;
 
 use client::exit::{Failure, Outcome};
 use client::global::Global;
-use client::input::file;
 use client::output::{self, Format};
+use client::user_text::file;
 use jiff::{Timestamp, ToSpan};
 use trace_simulator::slurm::{ComparedJob, Comparison, GroupBy, InputError, Remedy, compare, sacct_command};
 

@@ -10,9 +10,9 @@ use std::time::Instant;
 
 use client::exit::{Failure, Outcome};
 use client::global::Global;
-use client::input::file;
 use client::output::progress::{Progress, bar};
 use client::output::{self, Format};
+use client::user_text::file;
 use trace_simulator::placement::saturation::saturate;
 use trace_simulator::policy::Policy;
 use trace_simulator::rng::Rng;

@@ -6,8 +6,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::process::ExitCode;
 
 use crate::exit::{CONFLICT, FAILURE, Failure, Outcome};
+use crate::job_sources::job_file::project::FILE_NAME;
 use crate::output::{self, Format};
-use crate::submit::job_file::project::FILE_NAME;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

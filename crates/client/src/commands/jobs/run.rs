@@ -16,10 +16,10 @@ use crate::connect::follow::{Follower, until_ended};
 use crate::connect::{client, runtime, user};
 use crate::exit::{self, Failure, Outcome};
 use crate::global::Global;
-use crate::input::stdin::{is_piped, is_waiting};
 use crate::job::directory;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
 use crate::job::{JobArgs, checks, pins};
+use crate::job_sources::args::RunArgs;
 use crate::lint;
 use crate::messages::accepted::print_warning;
 use crate::messages::attempts::could_not_start;
@@ -27,7 +27,7 @@ use crate::messages::outcome::{failed_rank, report_job_end};
 use crate::output::humanize::limited;
 use crate::process::signals::Signals;
 use crate::process::terminal::{self, Console};
-use crate::submit::args::RunArgs;
+use crate::user_text::stdin::{is_piped, is_waiting};
 
 /// An unreachable node must not hold up the exit.
 const ADVICE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -18,12 +18,12 @@ use crate::job::checks;
 use crate::job::notices::Accepted;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
 use crate::job::{JobArgs, pins, request_id, sweep};
+use crate::job_sources::args::SubmitArgs;
 use crate::messages::accepted::{is_blocked, print_warning, status};
 use crate::messages::outcome;
 use crate::messages::why::lines;
 use crate::output::{self, Format};
 use crate::process::interrupt_message::InterruptMessage;
-use crate::submit::args::SubmitArgs;
 
 pub fn run(mut args: SubmitArgs, global: Global) -> Outcome {
     args.job.is_dry_run = args.dry_run;

@@ -11,9 +11,9 @@ use crate::global::Global;
 use crate::job::notices::Accepted;
 use crate::job::submission::{add_umask_and_trace, explain_refusal};
 use crate::job::{checks, pins};
+use crate::job_sources::args::DeployArgs;
 use crate::messages::accepted::print_warning;
 use crate::output::{self, Format};
-use crate::submit::args::DeployArgs;
 use crate::values::with_unit_ms;
 
 pub(super) async fn run(follower: &Follower, args: DeployArgs, global: &Global) -> Result<(), Failure> {

@@ -17,9 +17,9 @@ use crate::connect::{client, runtime, user};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::job::JobArgs;
+use crate::job_sources::args::DeployArgs;
 use crate::output::{self, Format};
 use crate::selectors::ServiceName;
-use crate::submit::args::DeployArgs;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -6,9 +6,9 @@ use proto::v1;
 use serde_json::{Map, Value, json};
 use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, RULES, TENANTS};
 
-use crate::commands::scheduler::{object_key, settings};
+use crate::commands::policies::{object_key, settings};
 use crate::config::{format_key, format_value};
-use crate::submit::directives::ADDED;
+use crate::job_sources::directives::ADDED;
 
 pub(super) struct Object {
     pub section: &'static str,

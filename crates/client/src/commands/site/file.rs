@@ -6,14 +6,14 @@ use api_model::request::site_defaults::KEYS;
 use clap::{Arg, Args, Command};
 use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, RULES, TENANTS};
 
-use crate::commands::scheduler::object_key::DEFAULT_ROLE;
-use crate::commands::scheduler::{partition, policy, priority, tenant};
+use crate::commands::policies::object_key::DEFAULT_ROLE;
+use crate::commands::policies::{partition, policy, priority, tenant};
 use crate::config::{self, Entry, Value};
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
 use crate::job;
-use crate::submit::directives::Directive;
-use crate::submit::job_file::parse::directive;
+use crate::job_sources::directives::Directive;
+use crate::job_sources::job_file::parse::directive;
+use crate::user_text::excerpt::Source;
 
 const SECTIONS: [&str; 8] = [POLICY, DEFAULTS, TENANTS, PRIORITIES, PARTITIONS, RULES, LICENSES, ROLES];
 /// Comma-separated options that the file has as lists, and as tables of counts.

@@ -20,16 +20,16 @@ use proto::v1;
 use vocabulary::Cause;
 use vocabulary::site::TENANTS;
 
-use super::scheduler::{exceeding_jobs, object_key, warnings};
+use super::policies::{exceeding_jobs, object_key, warnings};
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::describe;
 use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
 use crate::global::Global;
-use crate::input::excerpt::Source;
 use crate::output::humanize::counted;
 use crate::output::{self, Format};
+use crate::user_text::excerpt::Source;
 use file::Object;
 
 #[derive(Debug, clap::Args)]

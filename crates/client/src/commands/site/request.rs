@@ -9,11 +9,11 @@ use vocabulary::Cause;
 use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, RULES, TENANTS};
 
 use super::file::{self, Object};
-use crate::commands::scheduler::{partition, policy, priority, tenant};
+use crate::commands::policies::{partition, policy, priority, tenant};
 use crate::exit::{Failure, in_one_line};
 use crate::job;
+use crate::job_sources::directives::{ADDED, Directive};
 use crate::settings::Start;
-use crate::submit::directives::{ADDED, Directive};
 
 /// Like the cluster, names an invalid object in the failure's cause.
 pub(super) fn build(objects: &[Object]) -> Result<v1::Site, Failure> {

@@ -8,8 +8,8 @@ use vocabulary::site::RULES;
 use super::file::Object;
 use crate::config::{self, Entry};
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
-use crate::submit::directives::Directive;
+use crate::job_sources::directives::Directive;
+use crate::user_text::excerpt::Source;
 use crate::values::{duration_or_none_ms, size_mib};
 
 /// Each key becomes a setting that is named by its path, such as `require.gpus`.

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, RULES, TENANTS};
 
 use super::file::{self, COUNT_KEYS, LIST_KEYS};
-use crate::commands::scheduler::object_key::DEFAULT_ROLE;
-use crate::submit::job_file::schema::property;
+use crate::commands::policies::object_key::DEFAULT_ROLE;
+use crate::job_sources::job_file::schema::property;
 
 pub(super) fn schema() -> Value {
     let by_name = |value: Value| json!({ "type": "object", "additionalProperties": value });

@@ -8,10 +8,10 @@ use proto::{Client, v1};
 
 use crate::exit::{CONFLICT, Failure, in_one_line};
 use crate::job::{self, JobArgs, ProjectDefaults, flags};
+use crate::job_sources::command_line::parse_options;
+use crate::job_sources::directives::{Directive, merged};
+use crate::job_sources::job_file::project;
 use crate::settings::Start;
-use crate::submit::command_line::parse_options;
-use crate::submit::directives::{Directive, merged};
-use crate::submit::job_file::project;
 
 /// `resubmit` defines these itself, since its request has fields for them.
 const OWN_OPTIONS: [&str; 2] = ["time-limit", "mem"];

@@ -12,7 +12,7 @@ use super::qos_limits::QosLimits;
 use super::record::{Setting, effective};
 use super::rules::{Names, Rules, Scope};
 use super::{names, nodes, values};
-use crate::commands::scheduler::warnings::without_size;
+use crate::commands::policies::warnings::without_size;
 
 const MAX_BUDGET_HOURS: u64 = 1_000_000_000;
 

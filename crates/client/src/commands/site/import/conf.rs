@@ -7,7 +7,7 @@ use globset::Glob;
 use super::record::{Kind, Record, Setting, effective, of_kind};
 use super::{catalog, read_source};
 use crate::exit::{Failure, NOT_FOUND};
-use crate::input::excerpt::Source;
+use crate::user_text::excerpt::Source;
 
 pub(super) fn read_slurm_conf(path: &Path) -> Result<Vec<Record>, Failure> {
     let records = Reader::new(path, None, &[]).read_all(path)?;

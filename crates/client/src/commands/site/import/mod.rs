@@ -34,9 +34,9 @@ use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES
 
 use super::export;
 use crate::exit::{Failure, Outcome};
-use crate::input::excerpt::{Source, with_line_feeds};
-use crate::input::file;
 use crate::output::{self, Format};
+use crate::user_text::excerpt::{Source, with_line_feeds};
+use crate::user_text::file;
 use accounts::Accounts;
 use cluster::Cluster;
 use nodes::Nodes;

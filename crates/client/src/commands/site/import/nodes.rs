@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::names;
 use super::record::{Kind, Record, Setting, effective, of_kind};
 use super::values::{self, MAX_NODES, host_list};
+use crate::commands::policies::warnings::without_size;
 use crate::exit::Failure;
-use crate::commands::scheduler::warnings::without_size;
 
 /// A node has at most 32, and its agent adds some.
 const MAX_LABELS: usize = 30;

@@ -4,7 +4,7 @@ use super::accounts::ROOT;
 use super::conf::error_in_line;
 use super::record::{Kind, Record, Setting};
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
+use crate::user_text::excerpt::Source;
 
 const DUMP_ADVICE: &str = "create it with: sacctmgr dump CLUSTER file=accounts.cfg";
 const QOS_ADVICE: &str = "create it with: sacctmgr show qos -P >qos.txt";

@@ -6,7 +6,7 @@ use api_model::view;
 use proto::v1;
 
 use super::{RenderedReport, sheet_of, texts};
-use crate::commands::scheduler::tenant::{age, hours, indented, owed, tenants, uses};
+use crate::commands::policies::tenant::{age, hours, indented, owed, tenants, uses};
 use crate::exit::Outcome;
 use crate::global::Global;
 use crate::output::{RequestedFormat, Row};

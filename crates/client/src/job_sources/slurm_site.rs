@@ -10,8 +10,8 @@ use serde::Deserialize;
 
 use crate::config;
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
-use crate::input::shell_script::is_part;
+use crate::user_text::excerpt::Source;
+use crate::user_text::shell_script::is_part;
 
 const DEFAULT_PATH: &str = "/etc/ares/slurm.toml";
 const PATH_VARIABLE: &str = "ARES_SLURM_CONFIG";

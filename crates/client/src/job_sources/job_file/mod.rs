@@ -16,12 +16,12 @@ use super::directives::{Directive, goes_before, merged, parse_directives};
 use super::script_lines::{Mark, directive_words};
 use crate::config;
 use crate::exit::{Failure, in_one_line};
-use crate::input::excerpt::Source;
 use crate::job::environment::Export;
 use crate::job::{self, FileContext};
 use crate::lint::corrections;
 use crate::output::humanize::quoted;
 use crate::settings::Start;
+use crate::user_text::excerpt::Source;
 use command::Command;
 use parse::JobFile;
 
@@ -291,12 +291,12 @@ mod tests {
             format!("{}. {}\n{}", failure.message, failure.advice, failure.excerpt).replace(&here, "HERE")
         })?;
         let words: Vec<String> = completed.words[1..].iter().map(|word| word.to_string_lossy().into_owned()).collect();
-        crate::submit::args::parser(&words).try_get_matches_from(&completed.words).map_err(|error| match completed
-            .locate_error(&error)
-        {
-            Some(failure) => failure.message.replace(&here, "HERE"),
-            None => error.to_string(),
-        })?;
+        crate::job_sources::args::parser(&words).try_get_matches_from(&completed.words).map_err(
+            |error| match completed.locate_error(&error) {
+                Some(failure) => failure.message.replace(&here, "HERE"),
+                None => error.to_string(),
+            },
+        )?;
         Ok((words.join(" ").replace(&here, "HERE"), completed.script))
     }
 

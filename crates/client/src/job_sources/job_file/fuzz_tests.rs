@@ -6,10 +6,10 @@ use rand::prelude::*;
 
 use super::parse::JobFile;
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
+use crate::job_sources::directives::parse_directives;
+use crate::job_sources::script_lines::{Mark, directive_words};
 use crate::output::humanize::quoted;
-use crate::submit::directives::parse_directives;
-use crate::submit::script_lines::{Mark, directive_words};
+use crate::user_text::excerpt::Source;
 
 /// A form of an option in a line, and the option of Ares that it stands for.
 const FORMS: [(&str, &str); 7] = [

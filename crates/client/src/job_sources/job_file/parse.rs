@@ -5,10 +5,10 @@ use clap::Arg;
 
 use crate::config::{self, Entry, Value, scalar, scalars};
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
 use crate::job::definitions;
+use crate::job_sources::directives::{ADDED, Directive, advice_for_removed};
 use crate::settings::{Start, parse_start};
-use crate::submit::directives::{ADDED, Directive, advice_for_removed};
+use crate::user_text::excerpt::Source;
 
 /// Options that are about files of the command line.
 const NO_KEYS: [&str; 3] = ["file", "no-project", "help"];

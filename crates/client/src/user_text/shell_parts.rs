@@ -100,8 +100,8 @@ mod tests {
         for _ in 0..5_000 {
             let text: String = (0..rng.random_range(0..14)).map(|_| *PIECES.choose(&mut rng).unwrap()).collect();
             assert!(work(&text).len() <= text.len() && top_level(&text).len() <= text.len() + 1, "{text}");
-            let expanded = crate::input::variable_reads::expanded_by_shell(&text);
-            assert!(crate::input::variable_reads::expected_by_shell(&text).is_subset(&expanded), "{text}");
+            let expanded = crate::user_text::variable_reads::expanded_by_shell(&text);
+            assert!(crate::user_text::variable_reads::expected_by_shell(&text).is_subset(&expanded), "{text}");
         }
     }
 }

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use super::parse::keys;
 use crate::config::takes_bool;
 use crate::job::definitions;
-use crate::submit::directives::ADDED;
+use crate::job_sources::directives::ADDED;
 
 pub fn schema() -> Value {
     let definitions = definitions();

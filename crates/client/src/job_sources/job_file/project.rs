@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use super::parse::JobFile;
 use crate::exit::{FAILURE, Failure};
-use crate::input::excerpt::Source;
 use crate::job::{ProjectDefaults, directory};
-use crate::submit::directives::Directive;
+use crate::job_sources::directives::Directive;
+use crate::user_text::excerpt::Source;
 
 pub const FILE_NAME: &str = "ares.toml";
 /// Keys whose relative paths start at the project's directory.

@@ -3,8 +3,8 @@
 use job_runtime::sweep_item::{Word, words};
 
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
-use crate::input::shell_script::{code, is_part};
+use crate::user_text::excerpt::Source;
+use crate::user_text::shell_script::{code, is_part};
 
 /// What a directive begins with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,8 +10,8 @@ use super::command_line::{self, Line, ParsedOption, overrides};
 use super::script_lines::{Mark, directive_words};
 use crate::config::nearest;
 use crate::exit::Failure;
-use crate::input::excerpt::Source;
 use crate::job::definitions;
+use crate::user_text::excerpt::Source;
 
 /// Options that accumulate across all sources.
 pub const ADDED: [&str; 2] = ["env", "label"];

@@ -6,11 +6,11 @@ use job_runtime::script::first_line;
 
 use super::parse::JobFile;
 use crate::exit::{Failure, NOT_FOUND};
-use crate::input::excerpt::Source;
 use crate::job::default_name;
 use crate::lint::corrections::here;
 use crate::lint::script_startup::command_of;
 use crate::output::humanize::quoted;
+use crate::user_text::excerpt::Source;
 
 /// A script that came from a pipe.
 const PIPED: &str = "script";
