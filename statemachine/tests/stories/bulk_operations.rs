@@ -46,7 +46,11 @@ fn changing_a_pending_jobs_priority_reorders_the_queue() {
     reorder(&mut world, jobs[1], NewOrder { class: Some("high".into()), ..NewOrder::default() }).unwrap();
     let terms = spec(&world).terms.unwrap_or_default();
     assert_eq!((spec(&world).priority, terms.class.as_str(), terms.nice), (9, "high", -7));
-    reorder(&mut world, jobs[1], NewOrder { priority: Some(0), nice: Some(0), ..NewOrder::default() }).unwrap();
+    for (own, priority) in [(-3, -3), (0, 9)] {
+        reorder(&mut world, jobs[1], NewOrder { priority: Some(own), ..NewOrder::default() }).unwrap();
+        assert_eq!((spec(&world).priority, spec(&world).class()), (priority, "high"));
+    }
+    reorder(&mut world, jobs[1], NewOrder { priority: None, class: Some(String::new()), nice: Some(0) }).unwrap();
     assert_eq!((spec(&world).priority, spec(&world).terms), (0, None));
 
     let both = NewOrder { priority: Some(2), class: Some("high".into()), nice: None };

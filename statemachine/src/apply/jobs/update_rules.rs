@@ -34,7 +34,8 @@ impl Readmission<'_> {
         let sets_order = named.contains(&Field::Class);
         if sets_order {
             job.spec.priority = self.order.priority.unwrap_or(0);
-            job.spec.set_class(self.order.class.as_deref().unwrap_or_default());
+            let class = self.order.class.as_deref().unwrap_or_else(|| self.kept_class(job));
+            job.spec.set_class(class);
         }
         named.iter().for_each(|field| job.forget_default(*field));
         let is_checked = if self.state.meta.level >= 7 {
@@ -77,6 +78,14 @@ impl Readmission<'_> {
             Some(breach) if !(self.is_operator && self.lease.is_some()) => Err(breach.refusal(&job.spec)),
             _ => Ok(Vec::new()),
         }
+    }
+
+    /// The class of a job whose update names only a priority. Without it, a preemptible job would become safe from
+    /// preemption. A default class is given anew.
+    fn kept_class(&self, job: &Applicant<'_>) -> &str {
+        let is_default = self.former.given_defaults().iter().any(|given| given.value.field() == Field::Class);
+        let is_kept = self.state.meta.level >= 7 && !is_default && job.tenant == self.former.tenant;
+        if is_kept { self.former.spec.class() } else { "" }
     }
 
     /// The fields for which the update states a value, which may be empty.
