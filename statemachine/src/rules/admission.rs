@@ -133,20 +133,24 @@ impl<'a> Applicant<'a> {
         Ok(())
     }
 
-    /// Keeps the partitions that would take the job alone, as Slurm does. Without a time limit of its own, it keeps
-    /// those that give it the longest, so that naming one more partition never cuts a job short.
+    /// Keeps the partitions that would take the job alone, as Slurm does. A job has one class and one time limit, so it
+    /// keeps those that give it the highest class, and of them those with the longest limit. Naming one more partition
+    /// then never makes a job preemptible or cuts it short.
     fn narrow_partitions(&mut self, fields: &[Field], job_defaults: &[DefaultValue]) {
-        let mut accepting: Vec<(u64, String)> = Vec::new();
+        let mut accepting = Vec::new();
         for name in self.spec.partitions() {
             let mut alone = self.clone();
             alone.spec.set_partitions(vec![name.clone()]);
             alone.fill_within_partitions(fields, job_defaults);
             if alone.breaches().is_empty() {
-                accepting.push((if alone.spec.limit_ms == 0 { u64::MAX } else { alone.spec.limit_ms }, name.clone()));
+                let class = alone.spec.class().to_owned();
+                let value = self.state.priorities.get(&class).map_or(0, |class| class.value);
+                let limit_ms = if alone.spec.limit_ms == 0 { u64::MAX } else { alone.spec.limit_ms };
+                accepting.push(((value, class, limit_ms), name.clone()));
             }
         }
-        let Some(longest_ms) = accepting.iter().map(|(limit_ms, _)| *limit_ms).max() else { return };
-        accepting.retain(|(limit_ms, _)| *limit_ms == longest_ms);
+        let Some(best) = accepting.iter().map(|(terms, _)| terms.clone()).max() else { return };
+        accepting.retain(|(terms, _)| *terms == best);
         self.spec.set_partitions(accepting.into_iter().map(|(_, name)| name).collect());
     }
 

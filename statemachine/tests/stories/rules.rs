@@ -268,6 +268,19 @@ fn a_partitions_limits_bind_every_job_and_narrow_a_list() {
     }
 }
 
+#[test]
+fn of_partitions_with_different_classes_a_job_keeps_those_with_the_highest() {
+    let (mut world, _) = site(&[
+        "own when.partition=main default.class=debug require.class=debug require.time-limit=..1h",
+        "guests when.partition=short default.class=spot require.class=spot",
+    ]);
+    for (own_ms, partition, class) in [(0, "main", "debug"), (MINUTE, "main", "debug"), (2 * HOUR, "short", "spot")] {
+        let id = world.submit(in_partitions(&["short", "main"], own_ms));
+        assert_eq!(stored(&world, id).spec.partitions(), [partition]);
+        assert_eq!(stored(&world, id).spec.class(), class);
+    }
+}
+
 fn needing(job: JobId, needs: RequirementsUpdate) -> UpdateJob {
     UpdateJob { job, needs: Some(Box::new(needs)), ..UpdateJob::default() }
 }
