@@ -162,15 +162,34 @@ fn a_partition_sets_the_default_and_maximum_time_limit_of_its_jobs() {
 }
 
 #[test]
+fn scontrol_drains_and_resumes_nodes() {
+    let site = Site::new();
+    let node = site.cluster.nodes()[0].name.clone();
+    let named = format!("NodeName={node}");
+    let shown = || site.out(&["sinfo", "-h", "-N", "-n", &node, "-o", "%t"]);
+    for refused in [&["State=DRAIN"][..], &["State=DOWN", "Reason=fan"], &["State=DRAIN", "Reason=fan", "Weight=2"]] {
+        site.run(&[&["scontrol", "update", &named], refused].concat()).code(1);
+    }
+    assert_eq!(shown(), "idle");
+    site.out(&["scontrol", "update", "state=drain", &named, "reason=new fan"]);
+    assert_eq!((shown().as_str(), site.cluster.nodes()[0].reason.as_str()), ("drain", "new fan"));
+    site.out(&["scontrol", "update", &named, "State=RESUME"]);
+    assert_eq!(shown(), "idle");
+}
+
+#[test]
 fn a_job_with_several_partitions_reports_the_one_in_which_it_runs() {
     let site = Site::new();
     site.cluster.ares(&["partition", "set", "far", "--constraint", "nowhere"]).ok();
     site.cluster.ares(&["partition", "set", "near", "--constraint", "rack!=r9"]).ok();
-    let job = site.batch(&["--hold", "-p", "far,near", "-o", "out", "--wrap", "echo $SLURM_JOB_PARTITION"]);
+    site.cluster.ares(&["priority", "create", "usual", "--value", "0"]).ok();
+    site.cluster.ares(&["policy", "set", "--default-priority-class", "usual"]).ok();
+    let job =
+        site.batch(&["--hold", "-p", "far,near", "-o", "out", "--wrap", "echo $SLURM_JOB_PARTITION $SLURM_JOB_QOS"]);
     assert_eq!(site.out(&["squeue", "-h", "-j", &job, "-o", "%P"]), "far,near");
     site.cluster.ares(&["release", &job]).ok();
     site.cluster.until_state(&job, "SUCCEEDED");
-    assert_eq!(read(&site.here, "out").trim(), "near");
+    assert_eq!(read(&site.here, "out").trim(), "near usual");
     // The job's record holds it, whatever becomes of the partition.
     site.cluster.ares(&["partition", "set", "near", "--constraint", "nowhere"]).ok();
     assert_eq!(site.recorded(&job, "Partition"), "near");

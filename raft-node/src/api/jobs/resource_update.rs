@@ -121,10 +121,16 @@ pub(super) fn check_resize(id: JobId, body: &Body, old: Layout, new: Layout) -> 
 pub(crate) fn variables(state: &State, job: &Job, body: &Body) -> HashMap<String, String> {
     let mut env: HashMap<String, String> = body.env.clone().into_iter().collect();
     env.extend(job.origin().map(|origin| ("ARES_HOME_JOB".to_owned(), super::view::name_at_home(origin))));
-    if body.attached.as_ref().is_some_and(|attached| attached.slurm)
-        && let Some(value) = env.get_mut("SLURM_JOB_PARTITION")
-    {
-        *value = job.spec.listed_partitions().join(",");
+    if body.attached.as_ref().is_some_and(|attached| attached.slurm) {
+        // The site's rules may have chosen these after `sbatch` recorded them.
+        if let Some(value) = env.get_mut("SLURM_JOB_PARTITION") {
+            *value = job.spec.listed_partitions().join(",");
+        }
+        if !job.spec.class().is_empty()
+            && let Some(value) = env.get_mut("SLURM_JOB_QOS")
+        {
+            job.spec.class().clone_into(value);
+        }
     }
     let is_changed = job.changed().is_some() || state.array_of(job).is_some_and(|array| array.changed().is_some());
     if is_changed && body.attached.as_ref().is_some_and(|attached| attached.slurm) {
