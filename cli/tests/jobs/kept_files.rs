@@ -153,11 +153,16 @@ fn a_node_with_the_only_copy_of_a_result_is_removed_only_once_it_is_confirmed_de
     cluster.kill_agent(&node);
     cluster.agent("n2", &[]);
     cluster.until_node(1, "READY");
-    cluster.until("the node is silent", |cluster| {
+    let is_refused_for_its_files = |cluster: &Cluster| {
         let refusal = cluster.command(&["node", "remove", &node]).output().unwrap();
         assert_eq!(refusal.status.code(), Some(5));
         String::from_utf8_lossy(&refusal.stderr).contains("confirm-dead")
-    });
+    };
+    cluster.until("the node is silent", is_refused_for_its_files);
+    cluster.kill_replica(0);
+    cluster.restart_replica(0);
+    cluster.until_node(1, "READY");
+    cluster.until("the new leader has never heard the node", is_refused_for_its_files);
     cluster.ares(&["node", "confirm-dead", &node]).ok();
     cluster.ares(&["node", "remove", &node]).ok();
 }

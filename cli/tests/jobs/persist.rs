@@ -505,9 +505,13 @@ fn a_copy_from_before_the_end_of_a_job_is_read_only_on_request() {
         shown["jobs_with_results"] == 1 && kinds == ["FINAL_FILES"]
     });
     destroy(&mut cluster, &node);
-    cluster.until("the node is removed", |cluster| {
-        cluster.command(&["node", "remove", &node]).output().unwrap().status.success()
+    cluster.until("the node is silent", |cluster| {
+        let refusal = cluster.command(&["node", "remove", &node]).output().unwrap();
+        assert_eq!(refusal.status.code(), Some(5));
+        String::from_utf8_lossy(&refusal.stderr).contains("confirm-dead")
     });
+    cluster.ares(&["node", "confirm-dead", &node]).ok();
+    cluster.ares(&["node", "remove", &node]).ok();
 
     let to = format!("--to={}", cluster.path("").display());
     cluster.ares(&["fetch", &job, "out/model", &to]).refused(5, &["--allow-stale"]);

@@ -35,7 +35,7 @@ struct Results {
 impl Inventory {
     pub fn record_results(&mut self, node: NodeId, heartbeat: &v1::AgentMessage) {
         let results = Results { is_syncing: heartbeat.is_syncing_results, jobs: heartbeat.jobs_with_results };
-        if self.results_of(node) != results {
+        if self.results.get(&node) != Some(&results) {
             self.results.insert(node, results);
         }
     }
@@ -53,6 +53,11 @@ impl Inventory {
     /// Whether a drain would move results that have no other copy.
     pub fn has_unmoved_results(&self, state: &State, node: NodeId) -> bool {
         self.results_of(node).jobs > 0 && !self.drains.is_complete(node) && can_move_results(state, node)
+    }
+
+    /// Also true if the node was not heard during this term, or was last heard while a job could still leave files.
+    pub fn may_have_unmoved_results(&self, node: NodeId) -> bool {
+        self.results.get(&node) != Some(&Results::default()) && !self.drains.is_complete(node)
     }
 
     fn results_of(&self, node: NodeId) -> Results {

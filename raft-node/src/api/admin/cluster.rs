@@ -491,15 +491,17 @@ impl Api {
             return Ok(());
         }
         let needs = node_needs::needs(&state, &inventory, id);
-        let whose = match needs.iter().find(|need| matches!(need.kind, Kind::Checkpoint | Kind::Capture)) {
-            Some(need) => format!("job {}", need.job),
-            None if inventory.has_unmoved_results(&state, id) => "finished jobs".to_owned(),
+        let of_job = needs.iter().find(|need| matches!(need.kind, Kind::Checkpoint | Kind::Capture | Kind::FinalFiles));
+        let what = match of_job {
+            Some(need) => format!("has the only copy of the files of job {}", need.job),
+            None if inventory.may_have_unmoved_results(id) => {
+                "may have the only copy of finished jobs' files".to_owned()
+            }
             None => return Ok(()),
         };
         let message = format!(
-            "{name} has the only copy of the files of {whose}: drain the node and run its agent until ares nodes shows \
-             nothing left there. Files of a job that allows no other node cannot move: fetch them, and run ares rm. To \
-             give up all that is left, run ares node confirm-dead {name} first"
+            "{name} {what}: drain the node and run its agent until ares nodes shows nothing left there. Fetch any \
+             files that cannot move, and run ares rm. To give up all that is left, run ares node confirm-dead {name} first"
         );
         Err(error::refusal(reason::CONFLICT, message))
     }
