@@ -218,6 +218,24 @@ fn a_failed_node_check_moves_the_job_to_another_node() {
 }
 
 #[test]
+fn the_checks_after_a_job_follow_those_before_it_even_if_it_never_starts() {
+    let mut cluster = Cluster::start();
+    let checks = cluster.path("check.d");
+    let granted = cluster.path("granted");
+    let go = cluster.path("go");
+    let grant = format!("[ \"$ARES_JOB_ID\" ] || exit 0; touch {granted:?}; until [ -e {go:?} ]; do sleep 0.1; done");
+    write_check(&checks.join("before.d/grant"), &grant);
+    write_check(&checks.join("after.d/revoke"), &format!("rm -f {granted:?}"));
+    cluster.agent("n1", &["--check-dir", checks.to_str().expect("UTF-8"), "--check-timeout", "10m"]);
+    let job = cluster.submit(&[], "true");
+    cluster.until("the check runs", |_| granted.exists());
+    cluster.ares(&["cancel", &job]).ok();
+    cluster.until_state(&job, "CANCELLED");
+    std::fs::write(go, "").expect("written");
+    cluster.until("the grant is revoked", |_| !granted.exists());
+}
+
+#[test]
 fn a_job_waits_for_slow_checks_as_long_as_their_timeout_allows() {
     let mut cluster = Cluster::start();
     let checks = cluster.path("check.d");

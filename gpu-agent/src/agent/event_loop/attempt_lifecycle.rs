@@ -160,8 +160,12 @@ impl Agent {
 
     /// Begins what follows the end of an attempt, if it has ended.
     pub(super) fn start_epilog(&self, token: u64) {
-        let Some(part) = self.core.part(token).filter(|part| !part.is_alive() && part.has_run()) else { return };
-        self.uploads.finish(vec![token]);
+        let Some(part) = self.core.part(token).filter(|part| !part.is_alive()) else { return };
+        if part.has_run() {
+            self.uploads.finish(vec![token]);
+        } else if !self.turnover.is_prepared(token) {
+            return;
+        }
         let over = FinishedAttempt { token, job_id: part.job_id, gpus: part.gpus.clone(), succeeded: part.succeeded() };
         let idle = || {
             let all = self.facts.gpus.iter().map(|gpu| gpu.uuid.clone());

@@ -66,6 +66,8 @@ struct State {
     under_way: BTreeMap<u64, Work>,
     /// The attempts that this agent started.
     jobs: BTreeMap<u64, JobDetails>,
+    /// Those whose checks before the job have passed. These may have set up something that the checks after it undo.
+    prepared: BTreeSet<u64>,
     ended: BTreeSet<u64>,
     streak: FailureStreak,
     /// Whether the GPUs' baseline memory use has been sampled.
@@ -154,6 +156,7 @@ impl PrologEpilog {
         let mut state = self.lock();
         for token in tokens {
             state.jobs.remove(token);
+            state.prepared.remove(token);
             state.leased.remove(token);
         }
     }
@@ -173,7 +176,16 @@ impl PrologEpilog {
         };
         let _under_way = WorkGuard(self, lease.token);
         let about = CheckContext { job_id: lease.job_id, job, gpus, input: None };
-        self.check(CheckPhase::Before, about, None).await
+        self.check(CheckPhase::Before, about, None).await?;
+        if self.checks.has_programs(CheckPhase::Before) {
+            self.lock().prepared.insert(lease.token);
+        }
+        Ok(())
+    }
+
+    /// Whether the attempt needs an epilog even if it never starts.
+    pub fn is_prepared(&self, token: u64) -> bool {
+        self.lock().prepared.contains(&token)
     }
 
     /// Starts an attempt's epilog. Call it before the next attempt can start. `idle` lists the unused GPUs.
