@@ -178,6 +178,13 @@ def test_a_machine_may_have_an_old_cloudpickle(cluster: Cluster, tmp_path: Path)
         assert pool.submit(lambda: lambda: 7).result(SOON)() == 7
 
 
+def test_a_map_with_a_limit_stays_one_array(cluster: Cluster) -> None:
+    with Executor(cluster, array_limit=1) as pool:
+        futures = pool.submit_each(len, [os.urandom(100_000) for _ in range(4)])
+        assert cluster.job(futures[0].job.id - 1).show()["array"]["tasks"] == 4
+        assert [future.result(SOON) for future in futures] == [100_000] * 4
+
+
 def test_futures_and_their_jobs_are_cancelled_together(cluster: Cluster) -> None:
     with Executor(cluster, array_limit=1, kill_grace_ms=100) as pool:
         running, waiting, *others = pool.submit_each(time.sleep, [3600] * 4)

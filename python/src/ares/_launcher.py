@@ -191,12 +191,12 @@ class Launch:
     def _pack(self, places: Mapping[int, int]) -> list[Batch]:
         batches = []
         for part in _split_by_ranges(places):
-            if not self._work.worker_fields:
+            if not self._work.worker_fields and "array_limit" not in self._fields:
                 batches += self._packer.pack_scripts(part) or self._pack_uploads(part, BATCH_BYTES)
             elif batch := self._packer.pack_script(part):
                 batches.append(batch)
             else:
-                # Few tasks unpack it, and `array_limit` holds only within one array.
+                # Each task unpacks all of it, but `array_limit` holds only within one array.
                 batches += self._pack_uploads(part, sys.maxsize)
         return batches
 
