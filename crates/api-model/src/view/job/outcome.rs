@@ -74,8 +74,8 @@ pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
                 ));
             }
             let kind = after.map(|after| after.kind.as_str()).or(is_skipped_alone(job).then_some("aftercorr"));
-            let wish = kind.map_or_else(|| "it".to_owned(), |kind| format!("--after {kind}"));
-            Some(format!("job {} did not satisfy the {wish} dependency", result.parent_id))
+            let wish = kind.map(|kind| format!("--after {kind} ")).unwrap_or_default();
+            Some(format!("job {} did not satisfy the {wish}dependency", result.parent_id))
         }
         _ => None,
     }
