@@ -58,6 +58,7 @@ FIXTURES = {
     "SSH key": Fixture("key 'OPENSSH PRIVATE' id_gpu01.lab.edu", warning="id_gpu01.lab.edu"),
     "copy of a key": Fixture(r"key 'RSA PRIVATE' a; printf '\351\n' | cat - a >B.KEY.orig; rm a", warning="B.KEY.orig"),
     "key in JSON": Fixture(r"""printf %s '"-----BEGIN PRIVATE KEY-----\nAAAA"' >a.json""", warning="a.json"),
+    "key store": Fixture("put client.P12", warning="client.P12"),
     "no credentials": Fixture(
         "put .aws/config config token; key PUBLIC a.pem; key PRIVATE parser.py; echo '\"PRIVATE KEY-----\"' >b.json",
         "sh -c 'find . -type f | LC_ALL=C sort'",

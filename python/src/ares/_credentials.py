@@ -28,6 +28,8 @@ LOGIN_FILES = (
 )
 # Other files are not opened, because a data set may have very many.
 KEY_EXTENSIONS = {"asc", "json", "key", "p8", "pem", "ppk"}
+# Binary stores of private keys, which have no header to look for.
+KEY_STORE_SUFFIXES = (".jks", ".p12", ".pfx")
 MAX_KEY_BYTES = 16 << 10
 # PEM, which OpenSSH and the keys of cloud service accounts use too, OpenPGP and PuTTY. A text that only mentions a
 # header has no line break after it.
@@ -35,7 +37,8 @@ KEY_HEADER = re.compile(rb"PRIVATE KEY( BLOCK)?-----(\n|\r|\\n)|\APuTTY-User-Key
 
 
 def is_credential(path: Path) -> bool:
-    return path.as_posix().endswith(LOGIN_FILES) or _is_private_key(path)
+    is_key_store = path.suffix.lower() in KEY_STORE_SUFFIXES
+    return is_key_store or path.as_posix().endswith(LOGIN_FILES) or _is_private_key(path)
 
 
 def _is_named_like_a_key(path: Path) -> bool:

@@ -27,6 +27,8 @@ const LOGIN_FILES: [&str; 18] = [
 ];
 /// Other files are not opened, because a data set may have very many.
 const KEY_EXTENSIONS: [&str; 6] = ["asc", "json", "key", "p8", "pem", "ppk"];
+/// Binary stores of private keys, which have no header to look for.
+const KEY_STORE_EXTENSIONS: [&str; 3] = ["jks", "p12", "pfx"];
 const MAX_KEY_BYTES: u64 = 16 << 10;
 /// The ends of the first line in PEM, which OpenSSH and the keys of cloud service accounts use too, and in OpenPGP.
 const KEY_HEADERS: [&str; 2] = ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----"];
@@ -35,7 +37,9 @@ const LINE_BREAKS: [&str; 3] = ["\n", "\r", "\\n"];
 const PUTTY_HEADER: &str = "PuTTY-User-Key-File-";
 
 pub fn is_credential(path: &Path) -> bool {
-    LOGIN_FILES.iter().any(|end| path.ends_with(end)) || is_private_key(path)
+    let extension = path.extension().unwrap_or_default();
+    let is_key_store = KEY_STORE_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known));
+    is_key_store || LOGIN_FILES.iter().any(|end| path.ends_with(end)) || is_private_key(path)
 }
 
 /// Also a name such as `id_ed25519.old` or `tls.key.orig`.
