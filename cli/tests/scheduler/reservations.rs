@@ -30,6 +30,11 @@ fn maintenance(cluster: &Cluster) {
     assert_eq!((&window["state"], &window["maintenance"]), (&"AHEAD".into(), &true.into()));
     let end = time(&window["end"]);
 
+    for (limit, is_announced) in [("10m", true), ("1m", false)] {
+        let held = cluster.ares(&["submit", "--hold", "--nodelist=gpus", "--time-limit", limit, "--", "true"]).ok();
+        assert_eq!(held.err.contains("new fans"), is_announced, "{limit}");
+        cluster.ares(&["cancel", held.out.trim()]).ok();
+    }
     let long = cluster.submit(&["--gpus", "1", "--time-limit", "10m", "--kill-grace", "500ms"], "true");
     let short = cluster.submit(&["--gpus", "1", "--time-limit", "1m", "--kill-grace", "500ms"], "true");
     cluster.until_reason(&long, "MAINTENANCE");

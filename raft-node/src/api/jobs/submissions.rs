@@ -7,7 +7,8 @@ use proto::{Failure, PATH_IN_HOME, error, reason, umask, v1};
 use statemachine::apply::request_digest;
 use statemachine::command::{Command, SubmitJob};
 use statemachine::record::{Body, Role, StoredReply};
-use statemachine::{Cmd, RequestId};
+use statemachine::text::utc;
+use statemachine::{Cmd, JobId, RequestId, State};
 use tonic::Status;
 use vocabulary::lease;
 
@@ -22,6 +23,27 @@ const TAKEOVER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) fn command(id: RequestId, user: String, submit: SubmitJob) -> Cmd {
     Cmd { request: Some(id), actor: user, body: Command::SubmitJob(Box::new(submit)) }
+}
+
+/// Announces a maintenance that a new job would run into on every node that it may use.
+fn maintenance_notice(state: &State, id: JobId) -> Option<String> {
+    let mut maintenances = state.reservations.iter().map(|(_, it)| it).filter(|it| it.is_maintenance()).peekable();
+    maintenances.peek()?;
+    let job = &state.jobs.get(&id)?.value;
+    let filter = job.node_filter();
+    let user = state.user_name(job.user);
+    let maintenance = maintenances.find(|maintenance| {
+        let left_ms = u64::try_from(maintenance.start_wall_ms - state.meta.wall_ms).unwrap_or(0);
+        let ends_before = job.spec.limit_ms > 0 && job.spec.limit_ms.saturating_add(job.spec.kill_grace_ms) <= left_ms;
+        let mut others = state.nodes.iter().map(|(node, _)| *node).filter(|node| !maintenance.nodes.contains(node));
+        !ends_before && !others.any(|node| state.may_store(Some(&filter), user, node))
+    })?;
+    let reason = if maintenance.reason.is_empty() { String::new() } else { format!(" ({})", maintenance.reason) };
+    Some(format!(
+        "the job's nodes are in maintenance{reason} from {} to {}: it starts earlier only with a time limit that ends first",
+        utc(maintenance.start_wall_ms),
+        utc(maintenance.end_wall_ms)
+    ))
 }
 
 impl Api {
@@ -96,7 +118,9 @@ impl Api {
     ) -> Result<v1::SubmitJobReply, Status> {
         self.check_takeover()?;
         let warning = self.prepare(person, &mut submission).await?;
-        Ok(with_warning(self.submitted(person, self.replica.propose(submission).await)?, warning))
+        let reply = with_warning(self.submitted(person, self.replica.propose(submission).await)?, warning);
+        let notice = self.replica.with_state(|state| maintenance_notice(state, JobId(reply.job_id)));
+        Ok(with_warning(reply, notice.unwrap_or_default()))
     }
 
     /// Completes and checks a submission. Returns a warning, which may be empty.
