@@ -232,7 +232,7 @@ enum Verb {
     },
     /// Return a drained node to service
     Resume {
-        /// Nodes, such as n01 or gpu[01-04]. In a range, those with another reason than most stay out of service
+        /// Nodes, such as n01 or gpu[01-04]. If their reasons differ, those with a reason stay out of service
         node: String,
         /// Also release GPUs that are draining or quarantined after a fault; use this if they were repaired, reset or
         /// found healthy without a reboot
@@ -344,6 +344,16 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verbs::Health(args) => super::health::run(&args, &global),
         Verbs::Change(verb) => change(verb, &global),
     }
+}
+
+/// Does what `ares node drain NODES --reason REASON` does.
+pub fn drain_nodes(nodes: &str, reason: &str, global: &Global) -> Outcome {
+    change(Verb::Drain { node: nodes.to_owned(), evict_after: None, reason: reason.to_owned() }, global)
+}
+
+/// Does what `ares node resume NODES` does.
+pub fn resume_nodes(nodes: &str, global: &Global) -> Outcome {
+    change(Verb::Resume { node: nodes.to_owned(), gpus: false }, global)
 }
 
 impl Verb {

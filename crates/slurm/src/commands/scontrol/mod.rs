@@ -1,6 +1,7 @@
 //! `scontrol`: shows jobs, nodes and partitions, and controls jobs.
 
 pub mod show;
+mod update_node;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -65,6 +66,7 @@ update JobId=JOB JobName=NAME|Comment=TEXT|TimeLimit=TIME|Priority=N|Nice=N|QOS=
 and of a job that waits Gres=gpu:N|NumCPUs=N|MinCPUsNode=N|MinMemoryNode=MB|Partition=NAME|Features=EXPR|Dependency=LIST|
 NumNodes=N|NumTasks=N|StartTime=TIME|Deadline=TIME|Account=NAME|ReservationName=NAME|ReqNodeList=LIST|ExcNodeList=LIST|
 MailType=LIST|MailUser=ADDRESS|Requeue=0|1,
+update NodeName=LIST State=DRAIN Reason=TEXT, update NodeName=LIST State=RESUME,
 write batch_script JOB [FILE], ping and version.",
     options: &[OPTIONS, COMMON],
     aliases: &[("cluster", "clusters")],
@@ -98,6 +100,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         "requeuehold" => {
             [TaskAction::Hold, TaskAction::Requeue].into_iter().try_for_each(|how| steer(how, false, rest, global))?
         }
+        "update" if update_node::names_node(rest) => return update_node::run(rest, global),
         "update" => update(rest, global)?,
         "write" if rest.first().is_some_and(|what| "batch_script".starts_with(*what)) => {
             write_script(&rest[1..], global)?;
@@ -362,11 +365,6 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             "features" => needs.constraint = Some(constraint::expand(value, false)?),
             "dependency" if ["", "0"].contains(&value) => needs.after = vec!["none".to_owned()],
             "dependency" => needs.after = dependency::normalize(value)?.split(',').map(str::to_owned).collect(),
-            "nodename" => {
-                return Err(SlurmError::new(
-                    "update NodeName is not supported: use ares node drain or ares node resume",
-                ));
-            }
             _ => options.push(set_shared_option(&mut new.request, name, value)?),
         }
     }
