@@ -66,6 +66,8 @@ pub fn start(cluster: &Cluster, options: &[&str], busy: u32) -> String {
         cluster.submit(options, &format!("until [ -e '{}' ]; do sleep 0.2; done", cluster.path("over").display()));
     cluster.until_state(&job, "RUNNING");
     for gpu in held(cluster).difference(&before) {
+        let series = format!("\nares_gpu_job{{node=\"gpus\",gpu=\"{gpu}\",job_id=\"{job}\",user=\"");
+        assert!(of_gpus(cluster).contains(&series), "{series}");
         let mut socket = UnixStream::connect(cluster.path("gpus/sim.sock")).expect("the machine listens");
         let load = json!({ "do": "load", "gpu": gpu, "busy": busy, "mib": 1_024, "watts": 250, "celsius": 61 });
         socket.write_all(format!("{load}\n").as_bytes()).expect("sent");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proto::v1::{self, GpuLoad};
-use statemachine::record::{Gpu, GpuHealth};
+use statemachine::record::{Gpu, GpuHealth, GpuShare, Node};
 use statemachine::{GpuTypeId, NodeId, State};
 
 use super::text_format::{Kind, Page};
@@ -11,6 +11,7 @@ use crate::api::{MAX_REPLY_BYTES, enum_names};
 use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadReadings};
 
 const MIB: f64 = 1_048_576.0;
+const JOB_METRIC: &str = "ares_gpu_job";
 
 /// Sums of one type of GPU.
 #[derive(Default)]
@@ -99,7 +100,41 @@ fn each_within(state: &State, loads: &LoadReadings, from: u64, bytes: usize) -> 
             }
         }
     }
+    if first == NodeId(0) {
+        page.begin(Kind::Gauge, JOB_METRIC, "The part of the GPU that a job holds, from 0 to 1.");
+    }
+    for (id, node) in state.nodes.range(first..) {
+        if page.bytes() >= bytes {
+            return v1::ScrapeReply {
+                text: page.text(),
+                next_page: (GPU_METRICS.len() as u64) << 32 | u64::from(id.0),
+            };
+        }
+        write_jobs_of_node(&mut page, state, *id, &node.value);
+    }
     v1::ScrapeReply { text: page.text(), next_page: 0 }
+}
+
+/// One series for each GPU and job on it. Prometheus keeps the label `job` for its own use.
+fn write_jobs_of_node(page: &mut Page, state: &State, id: NodeId, node: &Node) {
+    let tokens = state.allocs.get(&id).into_iter().flat_map(|alloc| &alloc.leases);
+    for lease in tokens.filter_map(|token| Some(&state.leases.get(token)?.value)) {
+        let Some(job) = state.jobs.get(&lease.task.job).map(|job| &job.value) else { continue };
+        let tenant = state.tenants.get(&job.tenant).map_or("", |tenant| &tenant.name);
+        for part in lease.parts.iter().filter(|part| part.node == id) {
+            let held = proto::gpu_share::fraction(GpuShare::milli_or_full(part.share));
+            for slot in &part.gpu_order {
+                let values = [
+                    node.name.clone(),
+                    slot.to_string(),
+                    lease.task.job.to_string(),
+                    state.user_name(job.user).to_owned(),
+                    tenant.to_owned(),
+                ];
+                page.series(JOB_METRIC, ["node", "gpu", "job_id", "user", "tenant"], values, held);
+            }
+        }
+    }
 }
 
 #[cfg(test)]
