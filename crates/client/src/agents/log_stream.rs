@@ -6,6 +6,7 @@ use std::time::Duration;
 use proto::{Client, v1};
 use tokio_stream::{Stream, StreamExt};
 use tonic::Code;
+use vocabulary::JobState;
 use vocabulary::pending::PULLING;
 
 use super::log_end::{END_BYTES, read_log};
@@ -120,7 +121,7 @@ pub async fn copy(
                 if !which.is_own || which.say_where {
                     pull.update(&format!("Job {job_id}: {}, for {} s", job.reason, silence.as_secs()));
                 }
-            } else if !has_warned {
+            } else if !has_warned && job.state != JobState::Starting {
                 has_warned = true;
                 eprintln!("The agent of {} is not responding; output will resume when it returns.", source.node);
             }

@@ -43,7 +43,8 @@ pub fn explain_refusal_with(error: proto::Error, option_name: OptionName) -> Fai
         return Failure { message: with_flag_names(&message, option_name), ..failure };
     }
     failure.message = with_flag_names(&describe_with(&failure, option_name), option_name);
-    if failure.code != USAGE {
+    // That message describes the nodes, and names no field.
+    if failure.code != USAGE || failure.reason == proto::reason::NEVER_FITS.name {
         return failure;
     }
     let words: Vec<&str> = message.split([' ', ':', ';', ',', '(', ')']).collect();
