@@ -174,6 +174,18 @@ fn a_secure_cluster_starts_with_a_policy_that_protects_users_from_each_other() {
 }
 
 #[test]
+fn a_service_is_named_beforehand_if_the_new_level_would_refuse_its_instances() {
+    for (priority, refused) in [(0, Vec::new()), (5, vec!["llm"])] {
+        let mut old = site(FLOOR, true);
+        let mut deploy = deployment(0, 1);
+        deploy.template.spec.priority = priority;
+        assert_eq!(World::code(&old.run_as("ann", None, Command::DeployService(Box::new(deploy)))), None);
+        let named = old.state.services_refused_after_migration();
+        assert_eq!(Vec::from_iter(named.iter().map(|(name, _)| name.as_str())), refused);
+    }
+}
+
+#[test]
 fn no_priority_takes_a_user_above_a_negative_default_class() {
     let mut world = site(LEVEL, true);
     let spot = SetPriority { name: "spot".into(), create: true, value: -10, ..SetPriority::default() };

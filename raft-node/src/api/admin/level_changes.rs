@@ -22,6 +22,14 @@ pub(super) fn describe(state: &State) -> Vec<String> {
     }
     let settings = state.settings_to_migrate().into_iter();
     let mut lines: Vec<String> = settings.map(|setting| format!("{}: {}", setting.subject, setting.change)).collect();
+    if let Some(name) = state.default_partition() {
+        lines.push(format!(
+            "partition {name}: its nodes and time limits also bind ares submit, Python, HTTP and services"
+        ));
+    }
+    for (name, refusal) in state.services_refused_after_migration() {
+        lines.push(format!("service {name}: deploy it anew first, or its next instance will be refused: {refusal}"));
+    }
     lines.extend(IN_EVERY_CLUSTER.map(str::to_owned));
     if state.is_secure() {
         lines.extend(IN_A_SECURE_CLUSTER.map(str::to_owned));

@@ -1,11 +1,15 @@
 //! The settings with which a secure cluster starts, and the migration of a site's settings at feature level 7.
 
 use vocabulary::members::{EVERYONE, UNLISTED, has, is_wildcard};
+use vocabulary::release::LEVEL;
 
+use super::tenant;
+use crate::apply::jobs::submit;
 use crate::command::LEADER_NAME;
 use crate::id::{ReservationId, TenantId};
 use crate::nodes::cpu_job_share::DEFAULT_CPU_JOB_SHARE_PPM;
-use crate::record::{GpuSharing, ReservationPurpose};
+use crate::record::{GpuSharing, ReservationPurpose, Service};
+use crate::rules::JobKind;
 use crate::settings::Planning;
 use crate::state::State;
 
@@ -63,6 +67,18 @@ impl State {
         if self.is_at_latest_level() { Vec::new() } else { self.clone().change_defaults() }
     }
 
+    /// The services whose next instance would be refused once the cluster is at the latest level, with the reason.
+    pub fn services_refused_after_migration(&self) -> Vec<(String, String)> {
+        let mut migrated = self.clone();
+        migrated.meta.level = LEVEL;
+        migrated.change_defaults();
+        let refusal_of = |service: &Service| {
+            let tenant = tenant::find(&migrated, &service.template.tenant).ok()?;
+            submit::admit(&migrated, &service.owner, JobKind::Service, tenant, &service.template).err()
+        };
+        self.services.iter().filter_map(|(name, service)| Some((name.clone(), refusal_of(service)?.detail))).collect()
+    }
+
     pub(in crate::apply) fn migrate_settings(&mut self) {
         for MigratedSetting { subject, change } in self.change_defaults() {
             self.append_audit_entry(LEADER_NAME, &subject, &change);
@@ -93,7 +109,7 @@ impl State {
                 String::new()
             };
             change += &format!(
-                "; too large to start or restart until it is raised, or they are submitted with --exclusive: job {}{more}",
+                "; too large to start or restart until it is raised, or they are submitted with sbatch --exclusive: job {}{more}",
                 ids.join(", ")
             );
         }

@@ -151,7 +151,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
 }
 
 /// Takes a submission through the site's rules, and gives it its priority.
-fn admit<'a>(
+pub(in crate::apply) fn admit<'a>(
     state: &'a State,
     user: &'a str,
     kind: JobKind,
