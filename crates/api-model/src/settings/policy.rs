@@ -99,7 +99,7 @@ impl Settings for v1::SetPolicyRequest {
                 .help(
                     "FRACTION",
                     "Share of a GPU node's cores and memory that jobs without GPUs may hold together, from 0 to 1. A larger \
-                     job needs --exclusive; 0 keeps all of them off GPU nodes [default: 0.5]",
+                     job needs sbatch --exclusive; 0 keeps all of them off GPU nodes [default: 0.5]",
                 )
                 .http("cpu_job_share_ppm", "The share of a GPU node's cores and memory for jobs without GPUs, in parts per million")
                 .keyword("maximum", 1_000_000)

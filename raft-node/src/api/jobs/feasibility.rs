@@ -183,7 +183,13 @@ fn refusal_of(state: &State, planner: &mut Cache, id: JobId) -> Option<String> {
     if job.spec.waits_for_nodes() {
         return None;
     }
-    Some(format!("the job can never start: {cause}. If the cluster is about to grow, add --wait-for-nodes"))
+    let own = job.spec.partitions();
+    let others = if !own.is_empty() && state.meta.partitions.len() > own.len() {
+        format!(" It may use only the nodes of {}; --partition names another.", own.join(", "))
+    } else {
+        String::new()
+    };
+    Some(format!("the job can never start: {cause}.{others} If the cluster is about to grow, add --wait-for-nodes"))
 }
 
 /// Whether the cluster lacks something, as opposed to a limit that forbids the job.

@@ -430,7 +430,7 @@ impl Reason {
                 return "request a GPU, or ask an operator to raise cpu-job-share";
             }
             Reason::Never { needs, .. } if needs.cpu_job_share_ppm.is_some() => {
-                return "request less, take whole nodes with --exclusive, or ask an operator to raise cpu-job-share";
+                return "request less or the node's GPUs too, use sbatch --exclusive, or ask an operator to raise cpu-job-share";
             }
             Reason::CoresBusy { needs, .. } | Reason::MemBusy { needs, .. } if needs.cpu_job_share_ppm.is_some() => {
                 return "wait for other jobs without GPUs to end, or request less";

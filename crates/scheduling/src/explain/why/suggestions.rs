@@ -268,7 +268,7 @@ fn smaller_requests(state: &State, shape: &Shape, reason: &Reason) -> Vec<(Strin
         smaller.push(("no --exclusive".to_owned(), Shape { host: HostResources::UpTo, ..shape.clone() }));
     }
     if matches!(reason, Reason::Never { needs, .. } if needs.cpu_job_share_ppm > Some(0)) {
-        smaller.push(("--exclusive".to_owned(), Shape { host: HostResources::Whole, ..shape.clone() }));
+        smaller.push(("sbatch --exclusive".to_owned(), Shape { host: HostResources::Whole, ..shape.clone() }));
     }
     // A job that takes whole nodes waits for all their cores, whatever it requests.
     if cores > 0 && (shape.host != HostResources::Whole || reason.is_infeasible()) {
