@@ -134,8 +134,8 @@ impl<'a> Applicant<'a> {
     }
 
     /// Keeps the partitions that would take the job alone, as Slurm does. A job has one class and one time limit, so it
-    /// keeps those that give it the highest class, and of them those with the longest limit. Naming one more partition
-    /// then never makes a job preemptible or cuts it short.
+    /// keeps those that agree on the best of them: a class that is not preemptible, then the longest limit, then the
+    /// highest class.
     fn narrow_partitions(&mut self, fields: &[Field], job_defaults: &[DefaultValue]) {
         let mut accepting = Vec::new();
         for name in self.spec.partitions() {
@@ -144,9 +144,10 @@ impl<'a> Applicant<'a> {
             alone.fill_within_partitions(fields, job_defaults);
             if alone.breaches().is_empty() {
                 let class = alone.spec.class().to_owned();
-                let value = self.state.priorities.get(&class).map_or(0, |class| class.value);
+                let (is_safe, value) =
+                    self.state.priorities.get(&class).map_or((true, 0), |it| (!it.preemptible, it.value));
                 let limit_ms = if alone.spec.limit_ms == 0 { u64::MAX } else { alone.spec.limit_ms };
-                accepting.push(((value, class, limit_ms), name.clone()));
+                accepting.push(((is_safe, limit_ms, value, class), name.clone()));
             }
         }
         let Some(best) = accepting.iter().map(|(terms, _)| terms.clone()).max() else { return };

@@ -269,7 +269,7 @@ fn a_partitions_limits_bind_every_job_and_narrow_a_list() {
 }
 
 #[test]
-fn of_partitions_with_different_classes_a_job_keeps_those_with_the_highest() {
+fn of_partitions_with_different_classes_a_job_keeps_those_that_let_it_finish() {
     let (mut world, _) = site(&[
         "own when.partition=main default.class=debug require.class=debug require.time-limit=..1h",
         "guests when.partition=short default.class=spot require.class=spot",
@@ -278,6 +278,11 @@ fn of_partitions_with_different_classes_a_job_keeps_those_with_the_highest() {
         let id = world.submit(in_partitions(&["short", "main"], own_ms));
         assert_eq!(stored(&world, id).spec.partitions(), [partition]);
         assert_eq!(stored(&world, id).spec.class(), class);
+    }
+    let (mut world, _) = site(&["quick when.partition=short default.class=debug require.time-limit=..30m"]);
+    for (own_ms, partition) in [(0, "main"), (MINUTE, "short")] {
+        let id = world.submit(in_partitions(&["short", "main"], own_ms));
+        assert_eq!(stored(&world, id).spec.partitions(), [partition]);
     }
 }
 
