@@ -21,6 +21,7 @@ const DIRECTORIES: [(&str, Option<&str>); 3] =
 const WILDCARDS: [char; 7] = ['$', '*', '?', '[', '{', '%', '`'];
 /// An option whose name has one of these words says where a program puts its results.
 const OUTPUT_WORDS: [&str; 6] = ["out", "outdir", "output", "save", "result", "results"];
+const COMMAND_ENDS: [char; 4] = ['\n', ';', '&', '|'];
 const MAX_NAME_BYTES: usize = 255;
 
 #[derive(Clone, Debug)]
@@ -143,8 +144,8 @@ fn find_paths<'a>(text: &'a str, beginning: &str) -> impl Iterator<Item = (&'a s
 /// The entries that only the last command of a script names, and only as the value of an option such as `--output_dir`.
 /// Nothing else can copy them to a place that lasts.
 fn unread_outputs(script: &str, beginning: &str) -> BTreeSet<String> {
-    let script = script.replace("\\\n", " ");
-    let last_command_at = script.trim_end().rfind(['\n', ';', '&', '|']).unwrap_or(0);
+    let script = script.replace("\\\n", " ").replace(">&", ">").replace("&>", ">");
+    let last_command_at = script.trim_end().rfind(COMMAND_ENDS).unwrap_or(0);
     let mut outputs = BTreeSet::new();
     let mut others = BTreeSet::new();
     for (before, component) in find_paths(&script, beginning) {
@@ -153,7 +154,7 @@ fn unread_outputs(script: &str, beginning: &str) -> BTreeSet<String> {
         let is_complete = !after_name.trim_start_matches('"').starts_with(WILDCARDS);
         if is_complete && before.len() > last_command_at && ends_with_output_option(before) {
             outputs.insert(name);
-        } else {
+        } else if !before.rsplit(COMMAND_ENDS).next().is_some_and(|command| command.contains("mkdir ")) {
             others.insert(name);
         }
     }
@@ -243,6 +244,7 @@ mod tests {
             "train.py --output_dir /tmp/run --lr 1",
             "train.py --save-dir='/tmp/run/7'",
             "train.py trainer.output=/tmp/run",
+            "mkdir -p /tmp/run && train.py --out /tmp/run >log 2>&1",
             "train.py \\\n  --out /tmp/run/a \\\n  --save /tmp/run/b\n",
         ] {
             assert_eq!(unread_outputs(text, "/tmp/"), BTreeSet::from(["run".to_owned()]), "{text}");

@@ -33,7 +33,7 @@ struct HiddenEntry {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the job's output in {} would be deleted when it ends, since each job has its own temporary files. Give a path \
-     in the job's directory instead, or one below $TMPDIR if you do not need that output",
+     in the job's directory instead",
     .0.display()
 )]
 struct LostOutput(PathBuf);
