@@ -31,7 +31,7 @@ fn maintenance(cluster: &Cluster) {
     let end = time(&window["end"]);
 
     for (limit, is_announced) in [("10m", true), ("1m", false)] {
-        let held = cluster.ares(&["submit", "--hold", "--nodelist=gpus", "--time-limit", limit, "--", "true"]).ok();
+        let held = cluster.ares(&["submit", "--hold", "--gpus=1", "--time-limit", limit, "--", "true"]).ok();
         assert_eq!(held.err.contains("new fans"), is_announced, "{limit}");
         cluster.ares(&["cancel", held.out.trim()]).ok();
     }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use proto::{Failure, PATH_IN_HOME, error, reason, umask, v1};
 use statemachine::apply::request_digest;
 use statemachine::command::{Command, SubmitJob};
-use statemachine::record::{Body, Role, StoredReply};
+use statemachine::record::{Body, Node, Role, StoredReply};
 use statemachine::text::utc;
-use statemachine::{Cmd, JobId, RequestId, State};
+use statemachine::{Cmd, JobId, NodeId, RequestId, State};
 use tonic::Status;
 use vocabulary::lease;
 
@@ -32,11 +32,16 @@ fn maintenance_notice(state: &State, id: JobId) -> Option<String> {
     let job = &state.jobs.get(&id)?.value;
     let filter = job.node_filter();
     let user = state.user_name(job.user);
+    let shape = &job.spec.shape;
+    let may_use = |id: NodeId, node: &Node| {
+        let has_gpus = shape.gpus_per_rank == 0 || node.gpus.iter().any(|gpu| shape.accepts(gpu.gpu_type));
+        has_gpus && state.may_store(Some(&filter), user, id)
+    };
     let maintenance = maintenances.find(|maintenance| {
         let left_ms = u64::try_from(maintenance.start_wall_ms - state.meta.wall_ms).unwrap_or(0);
         let ends_before = job.spec.limit_ms > 0 && job.spec.limit_ms.saturating_add(job.spec.kill_grace_ms) <= left_ms;
-        let mut others = state.nodes.iter().map(|(node, _)| *node).filter(|node| !maintenance.nodes.contains(node));
-        !ends_before && !others.any(|node| state.may_store(Some(&filter), user, node))
+        let mut others = state.nodes.iter().filter(|(id, _)| !maintenance.nodes.contains(id));
+        !ends_before && !others.any(|(id, node)| may_use(*id, &node.value))
     })?;
     let reason = if maintenance.reason.is_empty() { String::new() } else { format!(" ({})", maintenance.reason) };
     Some(format!(
