@@ -49,6 +49,8 @@ fn removal(cluster: &mut Cluster) {
     });
     cluster.until("it is silent", |cluster| cluster.nodes().iter().any(|node| node.state == "SILENT"));
     cluster.ares(&["nodes"]).shows(&["SILENT"]);
+    // Its last job has just ended, so the leader may not know whether that left files.
+    cluster.ares(&["node", "confirm-dead", "cores"]).ok();
     cluster.ares(&["node", "remove", "cores"]).ok();
     assert_eq!(cluster.ares(&["nodes", "-o", "name"]).ok().out, "gpus\n");
     cluster.agent("cores", &[]);

@@ -177,6 +177,10 @@ fn a_drain_moves_the_input_of_a_waiting_job() {
     // The new leader knows of the copy only from the agent.
     cluster.kill_replica(0);
     cluster.restart_replica(0);
+    cluster.until("it has heard that nothing is left", |cluster| {
+        let node = &cluster.json(&["nodes", "n1"])[0];
+        node["jobs_with_results"] == 1 && node["needs"] == json!([])
+    });
     retire(&mut cluster, "n1");
     cluster.ares(&["release", &reader]).ok();
     cluster.until_state(&reader, "SUCCEEDED");
