@@ -16,6 +16,7 @@ not_in_nav: |
   /docs/decisions/
   /docs/releases/
   /examples/
+  /jepsen-style-tests/
 strict: true
 validation:
   omitted_files: warn
