@@ -230,8 +230,9 @@ fn the_checks_after_a_job_follow_those_before_it_even_if_it_never_starts() {
     let job = cluster.submit(&[], "true");
     cluster.until("the check runs", |_| granted.exists());
     cluster.ares(&["cancel", &job]).ok();
-    cluster.until_state(&job, "CANCELLED");
+    // The job keeps its node until the check has ended.
     std::fs::write(go, "").expect("written");
+    cluster.until_state(&job, "CANCELLED");
     cluster.until("the grant is revoked", |_| !granted.exists());
 }
 
