@@ -1,6 +1,6 @@
 //! Lists and copies the files of one attempt, directly from the agent that has them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{DirBuilder, File, Metadata, Permissions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -91,11 +91,20 @@ pub(super) async fn expand(client: &Client, nodes: &Nodes, wanted: &Wanted) -> R
     if let Some(failure) = listing.failure.filter(|failure| failure.code != NOT_FOUND) {
         return Err(failure);
     }
-    let transfers = wanted.select(&listing.files.iter().map(path_of).collect::<Vec<_>>());
+    let mut transfers = wanted.select(&listing.files.iter().map(path_of).collect::<Vec<_>>());
     if transfers.is_empty() {
         let place = if nodes.others.is_empty() { format!("node {}: ", nodes.first.node) } else { String::new() };
         let what = format!("{place}no file matches {}", wanted.literal().path.display());
         return Err(Failure::new(NOT_FOUND, what));
+    }
+    let modes: BTreeMap<&Path, &[u32]> =
+        listing.files.iter().map(|it| (path_of(it), &it.directory_modes[..])).collect();
+    for transfer in transfers.iter_mut().filter(|transfer| transfer.is_match) {
+        let depth = transfer.path.components().count() - base.components().count();
+        // The first file from the match on is the match itself, or is within it.
+        if let Some((_, of_file)) = modes.range(transfer.path.as_path()..).next() {
+            transfer.modes_above = of_file.iter().take(depth).copied().collect();
+        }
     }
     Ok(transfers)
 }
@@ -144,7 +153,7 @@ async fn check_collisions(client: &Client, nodes: &Nodes, transfers: &[Transfer]
 pub(super) async fn copy(
     client: &Client,
     source: &Source,
-    Transfer { path, above, .. }: &Transfer,
+    Transfer { path, above, modes_above, .. }: &Transfer,
     (to, force): (&Path, bool),
     select: &dyn Fn(v1::LeftFile) -> Option<v1::LeftFile>,
     report: &mut dyn FnMut(Event<'_>),
@@ -156,7 +165,11 @@ pub(super) async fn copy(
         left_out.extend(link(&piece));
         skipped_cache(&piece).into_iter().for_each(|remark| report(Event::Remark(remark)));
         if let Some(file) = piece.file {
-            coming = select(file).map(|file| PartialFile::begin(file, above, to, force)).transpose()?;
+            let begin = |mut file: v1::LeftFile| {
+                file.directory_modes.splice(..0, modes_above.iter().copied());
+                PartialFile::begin(file, above, to, force)
+            };
+            coming = select(file).map(begin).transpose()?;
         }
         let Some(file) = &mut coming else { continue };
         file.append(piece.hole_bytes, &piece.data).map_err(|error| unwritten(&file.path, &error))?;

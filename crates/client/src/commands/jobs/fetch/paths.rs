@@ -11,6 +11,8 @@ pub(super) struct Transfer {
     pub above: PathBuf,
     /// A pattern has selected it. Otherwise the user has named it.
     pub is_match: bool,
+    /// Those of the directories from `above` down to the parent of a match. A request for the match lacks them.
+    pub modes_above: Vec<u32>,
 }
 
 #[derive(Clone, Debug)]
@@ -44,7 +46,7 @@ impl Wanted {
     /// `ckpt/model.pt` is copied to `model.pt`, and `out/ckpt` to the directory `ckpt`.
     pub fn literal(&self) -> Transfer {
         let above = self.path.parent().unwrap_or(Path::new("")).to_owned();
-        Transfer { path: self.path.clone(), above, is_match: false }
+        Transfer { path: self.path.clone(), above, is_match: false, modes_above: Vec::new() }
     }
 
     /// The files and directories that match, given the files below [`Self::base`]. Copies keep their paths below it, so
@@ -62,7 +64,10 @@ impl Wanted {
         let mut paths: Vec<PathBuf> = files.iter().filter_map(highest_match).collect();
         paths.sort();
         paths.dedup();
-        paths.into_iter().map(|path| Transfer { path, above: base.clone(), is_match: true }).collect()
+        paths
+            .into_iter()
+            .map(|path| Transfer { path, above: base.clone(), is_match: true, modes_above: Vec::new() })
+            .collect()
     }
 }
 
