@@ -44,12 +44,11 @@ def sweep_with_reruns(ann: Shell) -> str:
 
 
 def train_longer(ann: Shell, task: str) -> str:
-    [submitted] = ann.json(f"resubmit {task} --resume -- sh longer.sh --epochs 9")["submitted"]
-    longer = str(submitted)
+    [longer] = ann.json(f"resubmit {task} --resume -- sh longer.sh --epochs 9")["submitted"]
     ann.await_end(longer)
     steps = [line.split(":")[0] for line in ann.run(f"ares logs {longer}").splitlines() if line.startswith("step ")]
     equal(steps, [f"step {epoch * STEPS_PER_EPOCH}" for epoch in (7, 8, 9)], "the further epochs")
-    return longer
+    return str(longer)
 
 
 def served_weight(lab: Lab, ann: Shell, task: str) -> float:
