@@ -25,7 +25,8 @@ class ServingTestbed(Cluster):
         self.add_replicas(*REPLICAS, secure=True)
         self.add_agents(*NODES)
         self.ares("priority", "create", "training", "--value=0", "--preemptible")
-        self.ares("priority", "create", "serving", "--value=100", "--preempts")
+        self.ares("priority", "create", "serving", "--value=100", "--preempts", "--tenants=default")
+        self.ares("policy", "set", "--max-priority=100")
 
     def start_replica(self, name: str, *options: str) -> None:
         (self.dir / name / "service-url").unlink(missing_ok=True)
