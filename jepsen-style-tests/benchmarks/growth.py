@@ -96,9 +96,10 @@ def checkpoint(cluster: Measured, create: str) -> Figures:
     """Saves the directory that this script fills until two nodes have it, and restores it in the next attempt."""
     figures: Figures = {}
     cluster.add_agents("n0", "n1")
+    # Ares refuses a checkpoint whose files are all empty.
     script = f"""
         if [ -d saved ]; then touch {cluster.dir}/restored; exec sleep 1d; fi
-        mkdir saved; (cd saved; {create}); touch {cluster.dir}/created; exec sleep 1d"""
+        mkdir saved; (cd saved; {create}; echo 1 >step); touch {cluster.dir}/created; exec sleep 1d"""
     job = cluster.submit(script)
     cluster.await_file("created")
     with cluster.measure(figures, "save"):
