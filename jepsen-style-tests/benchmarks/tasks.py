@@ -32,7 +32,7 @@ def floor_per_s(count):
 HYPERQUEUE = """
 import resource, sys, time, hyperqueue, hyperqueue.cluster
 count, cores, command = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]
-quiet_s = 1 + (float(command[1]) if command[0] == "sleep" else 0)
+quiet_s = 5 + (float(command[1]) if command[0] == "sleep" else 0)
 reaped = lambda: resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
 with hyperqueue.LocalCluster() as cluster:
     cluster.start_worker(hyperqueue.cluster.WorkerConfig(cores=cores))
