@@ -1,8 +1,8 @@
 //! Compares the accounts with the GPU time that was held (`accounts_exact`), and that time with the site's limits
 //! (`limits_hold`).
 
-use statemachine::record::{AttemptRow, Part, Tenant};
-use statemachine::{JobId, State, TenantId};
+use statemachine::record::{AttemptRow, History, Tenant};
+use statemachine::{JobId, NodeId, State, TenantId};
 
 use super::attempts::OpenAttempt;
 use crate::sim::world::World;
@@ -14,18 +14,17 @@ const SLACK_MS: u64 = 3_000;
 
 /// From level 7, a part counts as at least the whole GPUs whose share of the cores or memory it takes. One without GPUs
 /// does so only if it takes all cores, and a single core blocks nothing.
-pub(super) fn counted_milli(state: &State, part: &Part) -> u64 {
-    let held_milli = u64::from(part.gpu_milli());
-    let Some(node) = state.nodes.get(&part.node).map(|node| &node.value) else { return held_milli };
+pub(super) fn counted_milli(state: &State, node: NodeId, held_milli: u64, cores_by_numa: &[u16], mem_mib: u64) -> u64 {
+    let Some(node) = state.nodes.get(&node).map(|node| &node.value) else { return held_milli };
     let sum = |by_numa: &[u16]| by_numa.iter().copied().map(u64::from).sum::<u64>();
-    let cores = sum(&part.cores_by_numa);
+    let cores = sum(cores_by_numa);
     let all_cores = sum(&node.cores_by_numa);
     if state.meta.level < 7 || held_milli == 0 && cores < all_cores {
         return held_milli;
     }
     let gpus = node.gpus.len() as u64;
     let by_cores = if cores > 1 { gpus * cores / all_cores } else { 0 };
-    held_milli.max(1_000 * by_cores.max(gpus * part.mem_mib / node.mem_mib))
+    held_milli.max(1_000 * by_cores.max(gpus * mem_mib / node.mem_mib))
 }
 
 impl World {
@@ -43,6 +42,7 @@ impl World {
         let held_ms = counted / 1_000;
         let token = row.token;
         self.audit.blocked_ms += held_ms - own / 1_000;
+        self.audit.log.closed.insert(token);
         let charged_ms = state.tasks.get(&lease.task).map_or(0, |task| task.value.held_gpu_ms) - attempt.charged_ms;
         // The auditor did not see the whole of an adopted attempt, and a wrong clock adds time that is refunded.
         if charged_ms != held_ms && !state.is_before_restore(token) && row.granted_ms == lease.taken_ms() {
@@ -89,7 +89,30 @@ impl World {
         if let Some((job, task)) = state.jobs.get(&id).zip(state.tasks.get(&statemachine::TaskKey::only(id))) {
             *self.audit.log.charged_ms.entry(job.value.tenant).or_default() +=
                 state.job_gpu_ms(&job.value, &task.value);
+            for row in &task.value.attempts {
+                self.note_unseen_attempt(row);
+            }
         }
+    }
+
+    pub(super) fn note_history(&mut self, state: &State, history: &History) {
+        for part in &history.parts {
+            let milli_per_gpu = if part.share_milli > 0 { u64::from(part.share_milli) } else { 1_000 };
+            let held_milli = milli_per_gpu * part.gpus.len() as u64;
+            let counted = counted_milli(state, history.node, held_milli, &part.cores_by_numa, part.mem_mib);
+            self.audit.log.reported_blocked_milli.insert((part.token, history.node), counted - held_milli);
+        }
+    }
+
+    /// If an attempt ended before a restored cluster learnt of it, its lease opens and closes within one entry. Only the
+    /// reports of its nodes then show what it blocked.
+    fn note_unseen_attempt(&mut self, row: &AttemptRow) {
+        if self.audit.log.closed.contains(&row.token) {
+            return;
+        }
+        let reported = &self.audit.log.reported_blocked_milli;
+        let blocked_milli: u64 = row.nodes.iter().filter_map(|node| reported.get(&(row.token, *node))).sum();
+        self.audit.blocked_ms += (row.ended_ms.saturating_sub(row.granted_ms) * blocked_milli).div_ceil(1_000);
     }
 
     /// Once all jobs have ended, every account equals the sum over their histories.

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use statemachine::record::{Lease, PartState};
+use statemachine::record::{Lease, Part, PartState};
 use statemachine::{State, Token};
 
+use super::accounts::counted_milli;
 use crate::sim::faults::infrastructure::{CUT_LINK, ECC_ERROR};
 use crate::sim::world::World;
 
@@ -68,6 +69,9 @@ impl World {
                 self.audit_limits(state, lease.task.job, if was_claimed { 0 } else { lease.amounts.charged_milli() });
                 self.audit_access_rules(state, *token, lease);
             }
+            let count = |part: &Part| {
+                counted_milli(state, part.node, part.gpu_milli().into(), &part.cores_by_numa, part.mem_mib)
+            };
             let attempt = self.audit.log.open.entry(*token).or_insert_with(|| OpenAttempt {
                 lease: lease.clone(),
                 granted_us: self.now,
@@ -75,7 +79,7 @@ impl World {
                 charged_ms: state.tasks.get(&lease.task).map_or(0, |task| task.value.held_gpu_ms),
                 limit_ms: u64::MAX,
                 released_ms: vec![None; lease.parts.len()],
-                counted_milli: lease.parts.iter().map(|part| super::accounts::counted_milli(state, part)).collect(),
+                counted_milli: lease.parts.iter().map(count).collect(),
             });
             if let Some(limit_ms @ 1..) = state.jobs.get(&lease.task.job).map(|job| job.value.spec.limit_ms) {
                 attempt.limit_ms = attempt.limit_ms.min(limit_ms);

@@ -77,6 +77,10 @@ pub struct LogModel {
     ended_sessions: BTreeSet<SessionId>,
     pub rights: super::model::security::Rights,
     open: BTreeMap<Token, attempts::OpenAttempt>,
+    /// The attempts that were followed from `open` to their close.
+    closed: BTreeSet<Token>,
+    /// The thousandths of GPUs that each part blocked, by its node's report after a restore.
+    reported_blocked_milli: BTreeMap<(Token, NodeId), u64>,
     /// Jobs that must get no token above this one.
     final_jobs: BTreeMap<JobId, Token>,
     /// Attempts that were blamed on a healthy cluster.
@@ -179,6 +183,7 @@ impl World {
                 self.audit.log.final_jobs.entry(*job).or_insert(state.meta.token);
             }
             Command::Stall { token, change: StallChange::End { .. } } => self.note_stall(state, *token),
+            Command::History(history) => self.note_history(state, history),
             Command::Release { job } => self.note_release(state, *job),
             Command::RemoveFiles(remove) => self.note_removal(state, remove),
             Command::Preempt(preempt) => self.note_preemption(state, preempt, false),
