@@ -185,6 +185,8 @@ def create_workload(args: argparse.Namespace, directory: Path, release: Release 
         image=args.image,
         step_image=args.step_image,
         options=args.submit_option,
+        # Without these, 0.6.0 runs a batch script once on each node, and sets no Slurm variables.
+        batch_options=["--once", "--compat=slurm"] if release else [],
     )
     workload.install()
     if not args.existing_cluster:

@@ -126,6 +126,7 @@ class Workload:
     image: str | None
     step_image: str | None
     options: list[str]
+    batch_options: list[str]
 
     def install(self) -> None:
         here = Path(__file__).resolve().parent
@@ -197,4 +198,4 @@ class Workload:
             return [*options, f"--ranks-per-node={tasks}", "--", *shlex.split(command)]
         script = directory / "batch.sh"
         script.write_text(f"{BATCH_SCRIPT}export SLURM_NTASKS={tasks * nodes}\n{command}\n")
-        return [*options, str(script)]
+        return [*options, *self.batch_options, str(script)]
