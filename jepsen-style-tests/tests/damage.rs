@@ -105,6 +105,10 @@ fn a_replica_logs_each_damage_that_it_survives() {
             damage.inject(&cluster.replica_dir(0), &mut rng).expect("there is something to damage");
             cluster.restart_replica(0);
             cluster.wait_for_leader().await;
+            // It answers a moment before it greets, and until then SIGTERM ends it at once.
+            cluster
+                .until("it greets", async |cluster| cluster.replica_log(0)[before..].contains("clients and agents"))
+                .await;
             assert_eq!(cluster.stop_replica(0).expect("it ends"), 0);
             let log = &cluster.replica_log(0)[before..];
             assert!(has_event(log, DAMAGED_FILE), "{damage:?}: {log}");

@@ -214,11 +214,13 @@ impl Running {
     }
 
     /// Serves until SIGTERM or Ctrl-C, then shuts down gracefully; a second signal stops it at once. Returns an error
-    /// if the replica fails.
+    /// if the replica fails. Signals count from this call on, even before the future is polled.
     pub fn until_signal(self) -> BoxFuture<'static, Result<ExitReason, ServerError>> {
+        let terminate = signal(SignalKind::terminate());
+        let interrupt = signal(SignalKind::interrupt());
         Box::pin(async move {
-            let mut terminate = signal(SignalKind::terminate()).map_err(|error| signal_error(&error))?;
-            let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| signal_error(&error))?;
+            let mut terminate = terminate.map_err(|error| signal_error(&error))?;
+            let mut interrupt = interrupt.map_err(|error| signal_error(&error))?;
             let (mut failed, mut has_keys) = (self.replica.failed(), self.replica.must_start_again());
             let (ended, failure) = tokio::select! {
                 _ = terminate.recv() => (ExitReason::Stopped, None),

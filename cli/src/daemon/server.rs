@@ -257,13 +257,17 @@ pub fn run(args: Args, global: Global) -> Outcome {
                  disk, or a volume in a container"
             );
         }
-        output::greet(&running.greeting());
+        let greeting = running.greeting();
+        let replica = running.replica.clone();
+        // Whoever has seen the greeting may stop the replica at once.
+        let serving = running.until_signal();
+        output::greet(&greeting);
         if let Some(reload) = reload {
             tokio::spawn(tell_of_changes(reload));
         }
-        let (systemd, replica) = (Systemd::of_environment(), running.replica.clone());
-        systemd.ready(&running.greeting());
-        match systemd.watch(running.until_signal(), || replica.with_state(|_| ())).await.map_err(failure)? {
+        let systemd = Systemd::of_environment();
+        systemd.ready(&greeting);
+        match systemd.watch(serving, || replica.with_state(|_| ())).await.map_err(failure)? {
             ExitReason::Stopped => Ok(ExitCode::SUCCESS),
             ExitReason::ForKeys => Err(start_again(again, &[])),
         }
