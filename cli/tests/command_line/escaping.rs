@@ -197,7 +197,10 @@ fn no_command_prints_a_users_control_characters() {
 fn data_is_escaped_on_a_terminal_and_unchanged_in_a_pipe() {
     let cluster = cluster_with_two_jobs();
     for line in DATA {
-        let mut terminal = Terminal::start(command(&cluster, line, ""));
+        let mut on_terminal = command(&cluster, line, "");
+        // Leaves out progress lines, which have control characters of their own.
+        on_terminal.env("TERM", "dumb");
+        let mut terminal = Terminal::start(on_terminal);
         terminal.shows(r"\u202e");
         assert_eq!(terminal.code(), Some(0), "{line}");
         assert!(!terminal.text().lines().any(has_control), "{line}: {:?}", terminal.text());
