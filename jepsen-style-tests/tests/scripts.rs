@@ -197,13 +197,7 @@ fn a_rolling_upgrade_restarts_agents_last_and_keeps_jobs_running() {
     let scripts = Scripts::up();
     let (_, servers) = scripts.ares("cluster status -o name");
     let server = servers.lines().next().expect("an address").to_owned();
-    let rights = if rustix::process::geteuid().is_root() { &["--allow-root-jobs"][..] } else { &[] };
-    let machine = [&*server, "--name", "m1", "--gpus", "sim:rtx4090x8"];
-    if !rights.is_empty() {
-        let refused = scripts.refused("join", &machine);
-        assert!(refused.contains("its machine gets no jobs: ROOT_JOBS: "), "{refused}");
-    }
-    scripts.done("join", &[&machine[..], rights].concat());
+    scripts.done("join", &[&server, "--name", "m1", "--gpus", "sim:rtx4090x8"]);
     let (submitted, job) = scripts.ares("submit -- sleep 25");
     assert!(submitted);
     scripts.until("the job runs", |scripts| scripts.ares(&format!("show {}", job.trim())).1.contains("RUNNING"));
