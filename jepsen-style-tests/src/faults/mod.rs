@@ -288,8 +288,8 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
         }
         Fault::FreezeAgent => {
             cluster.signal_agent(node, Signal::STOP);
-            // Wait out the lease, its drift bound and margin, and the leader's next check.
-            tokio::time::sleep(LEASE_TTL + Duration::from_secs(4)).await;
+            // Wait out the lease, its drift bound and margin, the leader's next check, and the next attempt's start.
+            tokio::time::sleep(LEASE_TTL + Duration::from_secs(8)).await;
             let seen = cluster.node_as_the_leader_sees_it(node).await;
             let silent = seen.is_some_and(|node| node.state == "SILENT");
             cluster.signal_agent(node, Signal::CONT);

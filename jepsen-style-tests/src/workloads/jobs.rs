@@ -26,6 +26,8 @@ const READ_TIMEOUTS: Patience = Patience { call: Duration::from_secs(3), attempt
 const READ_INTERVAL: Duration = Duration::from_millis(10);
 /// A job's start and exit overhead. A cancel comes up to this long after its last beat.
 const AROUND_THE_END_MS: u64 = 1_500;
+/// Twice a lease, so that a job whose agent is lost would often still run when its next attempt starts.
+const LONG_JOB_BEATS: u32 = 100;
 
 /// The priority classes of preempting and of preemptible jobs.
 const URGENT: &str = "urgent";
@@ -182,7 +184,7 @@ impl Submitter {
     fn plan(&mut self) -> Planned {
         let cancel = self.rng.random_range(0..6) == 0;
         let long = self.rng.random_range(0..3) == 0 && !cancel;
-        let beats = if long { 70 } else { self.rng.random_range(3..15) };
+        let beats = if long { LONG_JOB_BEATS } else { self.rng.random_range(3..15) };
         let nodes = if self.rng.random_range(0..5) == 0 { 2 } else { 1 };
         let ranks_per_node = if self.rng.random_range(0..3) == 0 { 2 } else { 1 };
         let gpus_per_rank = [0, 2, 4, 4][self.rng.random_range(0..4)];
