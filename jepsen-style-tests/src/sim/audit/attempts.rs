@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use statemachine::record::{Lease, Part, PartState};
+use statemachine::record::{Lease, Part, PartState, VerdictKind};
 use statemachine::{State, Token};
 
 use super::accounts::counted_milli;
 use crate::sim::faults::infrastructure::{CUT_LINK, ECC_ERROR};
 use crate::sim::world::World;
+
+/// A job that is retried for ever must still violate liveness.
+const MAX_ATTEMPTS_AS_PROGRESS: u32 = 10;
 
 /// What really happened to the ranks of an attempt.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +63,9 @@ impl World {
             let Some(row) = task.value.attempts.iter().rfind(|row| row.token == token) else { continue };
             self.audit_verdict(state, &attempt, row);
             self.audit_charge(state, &attempt, row);
+            if row.verdict == VerdictKind::Failed && row.attempt <= MAX_ATTEMPTS_AS_PROGRESS {
+                self.audit.progress_us = self.now;
+            }
         }
         for (token, lease) in state.leases.iter() {
             let lease = &lease.value;

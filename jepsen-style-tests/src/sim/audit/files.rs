@@ -46,6 +46,8 @@ pub struct FileLedger {
     pub lost_to_power_cuts: BTreeSet<Key>,
     /// The versions that a pin or a resubmission may keep after their job has dropped them.
     pub(super) shared: BTreeSet<Id>,
+    /// Below level 7, a full quota deletes the results of ended jobs. It may have met the attempts up to this token.
+    evictable_up_to: u64,
 }
 
 #[derive(Default)]
@@ -292,8 +294,17 @@ impl World {
         None
     }
 
+    pub(super) fn note_checkpoint_report(&mut self, state: &State) {
+        if state.meta.level < 7 && has_small_limit(state) {
+            self.audit.files.evictable_up_to = state.meta.token.0;
+        }
+    }
+
     /// Whether this attempt has ended its job, and nobody has removed its files.
     fn is_result(&self, token: u64) -> bool {
+        if token <= self.audit.files.evictable_up_to {
+            return false;
+        }
         self.audit.files.attempts.get(&token).is_some_and(|attempt| {
             self.audit.log.results.get(&JobId(attempt.job)) == Some(&Token(token))
                 && !self.audit.versions.removed.contains_key(&attempt.job)

@@ -104,7 +104,7 @@ pub struct Audit {
     pub leaderships: u64,
     /// When a user or operator last changed what the planner relies on.
     changed_us: u64,
-    /// When a job last ended.
+    /// When a job last ended, or used up one of its retries.
     pub progress_us: u64,
     /// The ranks that must exit with 0 for a success.
     leases: BTreeMap<Token, u32>,
@@ -183,6 +183,7 @@ impl World {
                 self.audit.log.final_jobs.entry(*job).or_insert(state.meta.token);
             }
             Command::Stall { token, change: StallChange::End { .. } } => self.note_stall(state, *token),
+            Command::ReportCheckpoints { .. } => self.note_checkpoint_report(state),
             Command::History(history) => self.note_history(state, history),
             Command::Release { job } => self.note_release(state, *job),
             Command::RemoveFiles(remove) => self.note_removal(state, remove),
