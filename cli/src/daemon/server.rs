@@ -259,7 +259,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
         let greeting = running.greeting();
         let replica = running.replica.clone();
-        // Whoever has seen the greeting may stop the replica at once.
+        // Install the signal handlers first: a script may send SIGTERM as soon as it reads the greeting.
         let serving = running.until_signal();
         output::greet(&greeting);
         if let Some(reload) = reload {
