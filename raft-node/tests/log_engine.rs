@@ -8,7 +8,7 @@ mod torn_tail;
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft_node::log::{Done, EntryId, Log, LogError, LogReader, Options, Record, Vote};
 
@@ -39,6 +39,15 @@ fn durably(call: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogErr
     let (sender, results) = mpsc::channel();
     call(Box::new(move |result| sender.send(result).expect("the test waits")))?;
     results.recv_timeout(Duration::from_secs(60)).expect("the log answers")
+}
+
+#[track_caller]
+fn wait_until(holds: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !holds() {
+        assert!(Instant::now() < deadline, "the condition never held");
+        std::thread::sleep(Duration::from_millis(5));
+    }
 }
 
 fn append(log: &Log, records: Vec<Record>) {

@@ -57,26 +57,21 @@ fn one_flipped_bit_far_from_the_end_is_refused_with_file_and_offset() {
 #[test]
 fn corruption_in_the_last_batch_is_detected_once_the_log_was_idle() {
     let dir = tempfile::tempdir().expect("a directory");
-    let write = |dir: &Path, options: &Options| {
-        let log = open(dir, options);
-        save_vote(&log, 1);
-        append(&log, records(0..10, 1, 300));
-        log
-    };
-    // The batch is measured in a log that writes no mark, since the mark may come at any moment.
-    let unmarked = tempfile::tempdir().expect("a directory");
-    let _unmarked_log = write(unmarked.path(), &quiet());
-    let end = frames_end(&last_segment(unmarked.path()));
-    let _log = write(dir.path(), &Options { mark_after: Duration::from_millis(5), ..quiet() });
-    let marked = (0..2000).any(|_| {
-        std::thread::sleep(Duration::from_millis(5));
-        frames_end(&last_segment(dir.path())) > end
+    let log = open(dir.path(), &Options { mark_after: Duration::from_millis(5), ..quiet() });
+    save_vote(&log, 1);
+    append(&log, records(0..10, 1, 300));
+    // Until a mark follows the batch, damage looks like a torn write and the log opens. The file's length cannot tell
+    // when that is, because a pause before the batch also leaves a mark.
+    wait_until(|| {
+        let crashed = copy(dir.path());
+        std::fs::remove_file(crashed.path().join("durable")).expect("remove");
+        let segment = last_segment(crashed.path());
+        let in_last_entry = frames_end(&segment) - 200;
+        flip(&segment, in_last_entry * 8);
+        let Err(error) = Log::open(crashed.path(), quiet()) else { return false };
+        assert_names(&error, &segment, in_last_entry, 400);
+        true
     });
-    assert!(marked, "no mark after a pause");
-    let crashed = copy(dir.path());
-    std::fs::remove_file(crashed.path().join("durable")).expect("remove");
-    flip(&last_segment(crashed.path()), (end - 100) * 8);
-    assert_names(&refused(crashed.path(), &quiet()), &last_segment(crashed.path()), end - 100, 400);
 }
 
 #[test]

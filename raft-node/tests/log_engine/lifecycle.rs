@@ -237,14 +237,6 @@ fn newest_segment_has_data(dir: &Path) -> bool {
     newest.and_then(|path| std::fs::read(path).ok()).is_some_and(|bytes| bytes.first().is_some_and(|byte| *byte != 0))
 }
 
-#[track_caller]
-fn wait_until(holds: impl Fn() -> bool) {
-    assert!((0..2000).any(|_| holds() || {
-        std::thread::sleep(Duration::from_millis(5));
-        false
-    }));
-}
-
 /// Simulates a cron job that clears `*.log`.
 #[test]
 fn externally_deleted_files_are_rewritten() {
