@@ -23,7 +23,7 @@ use std::cell::RefCell;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{CodecError, put, take, take_all};
+use super::{CodecError, put, put_bytes, take, take_all, take_bytes};
 
 /// The fields by number. Append-only: a number is never used for another field.
 pub const FIELDS: &[Field] = &[
@@ -344,6 +344,20 @@ pub(crate) struct Tail {
     pub newest: Option<&'static Field>,
 }
 
+/// Room for most tails, and so for most values, which spares growing them in several steps.
+const USUAL_BYTES: usize = 64;
+
+impl Tail {
+    fn push(&mut self, field: &'static Field, visit: u32, value: &[u8]) {
+        if self.bytes.is_empty() {
+            self.bytes.reserve(USUAL_BYTES);
+        }
+        put(&(field.number, visit), &mut self.bytes);
+        put_bytes(value, &mut self.bytes);
+        self.newest = newer(self.newest, field);
+    }
+}
+
 /// How many structs with each field came so far.
 type Visits = [u32; FIELDS.len()];
 const NO_VISITS: Visits = [0; FIELDS.len()];
@@ -358,7 +372,6 @@ struct Reading {
     items: Vec<Item>,
 }
 
-#[derive(Serialize, Deserialize)]
 struct Item {
     number: u16,
     visit: u32,
@@ -369,7 +382,7 @@ struct Item {
 thread_local! {
     static WRITING: RefCell<Writing> =
         const { RefCell::new(Writing { visits: NO_VISITS, tail: Tail { bytes: Vec::new(), newest: None } }) };
-    /// `None` while reading a record without a tail, as nearly all are.
+    /// `None` while reading a record without a tail.
     static READING: RefCell<Option<Reading>> = const { RefCell::new(None) };
 }
 
@@ -387,13 +400,9 @@ impl<const NUMBER: usize> Extension<NUMBER> {
         let visit = WRITING.with_borrow_mut(|writing| next(&mut writing.visits[Self::PLACE]));
         if *value != T::default() {
             // The tail must not be borrowed here: the value may have newer fields of its own.
-            let mut bytes = Vec::new();
+            let mut bytes = Vec::with_capacity(USUAL_BYTES);
             put(value, &mut bytes);
-            let item = Item { number: NUMBER as u16, visit, value: bytes };
-            WRITING.with_borrow_mut(|writing| {
-                put(&item, &mut writing.tail.bytes);
-                writing.tail.newest = newer(writing.tail.newest, &FIELDS[Self::PLACE]);
-            });
+            WRITING.with_borrow_mut(|writing| writing.tail.push(&FIELDS[Self::PLACE], visit, &bytes));
         }
         serializer.serialize_unit()
     }
@@ -437,27 +446,32 @@ pub(crate) fn written(write: impl FnOnce()) -> Tail {
 
 /// Runs `read`, which decodes the record that has this tail. Also returns the highest level of the tail's fields.
 pub(crate) fn read<T>(tail: &[u8], read: impl FnOnce() -> Result<T, CodecError>) -> Result<(T, u16), CodecError> {
+    if tail.is_empty() {
+        return Ok((read()?, 0));
+    }
     let items = items(tail)?;
-    let level_of = |item: &Item| {
-        let field = FIELDS.get(usize::from(item.number).wrapping_sub(1));
-        field.map(|field| field.level).ok_or(CodecError::Field(item.number))
-    };
-    let levels: Vec<u16> = items.iter().map(level_of).collect::<Result<_, _>>()?;
+    let mut level = 0;
+    for item in &items {
+        let field = FIELDS.get(usize::from(item.number).wrapping_sub(1)).ok_or(CodecError::Field(item.number))?;
+        level = level.max(field.level);
+    }
     READING.set(Some(Reading { visits: NO_VISITS, items }));
     let value = read();
     let left = READING.take().map_or(0, |reading| reading.items.len());
     match value {
         Ok(_) if left > 0 => Err(CodecError::Payload(format!("{left} fields of the tail belong to no struct"))),
-        value => Ok((value?, levels.into_iter().max().unwrap_or(0))),
+        value => Ok((value?, level)),
     }
 }
 
 fn items(mut tail: &[u8]) -> Result<Vec<Item>, CodecError> {
     let mut items = Vec::new();
     while !tail.is_empty() {
-        let (item, used) = take::<Item>(tail).map_err(|_| CodecError::Trailing(tail.len()))?;
-        items.push(item);
+        let left = tail.len();
+        let ((number, visit), used) = take(tail).map_err(|_| CodecError::Trailing(left))?;
         tail = &tail[used..];
+        let value = take_bytes(&mut tail).map_err(|_| CodecError::Trailing(left))?;
+        items.push(Item { number, visit, value: value.to_vec() });
     }
     Ok(items)
 }

@@ -63,6 +63,20 @@ pub(crate) fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), Code
         .map_err(|err| CodecError::Payload(err.to_string()))
 }
 
+/// Like [`put`] for a list of bytes, which serde would write one by one.
+pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+    put(&bytes.len(), out);
+    out.extend_from_slice(bytes);
+}
+
+/// Takes what [`put_bytes`] wrote off the front of `rest`.
+pub(crate) fn take_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], CodecError> {
+    let (bytes, used) = bincode::borrow_decode_from_slice(rest, CONFIG.with_limit::<MAX_RECORD_BYTES>())
+        .map_err(|err| CodecError::Payload(err.to_string()))?;
+    *rest = &rest[used..];
+    Ok(bytes)
+}
+
 /// Reads a value; all bytes must be used.
 fn take_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let (value, used) = take(bytes)?;

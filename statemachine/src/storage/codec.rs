@@ -2,15 +2,14 @@
 //!
 //! | what | layout (integers little-endian) |
 //! |---|---|
-//! | log entry | codec u8, schema u16, head, commands, then for each command that has a tail: its index u64, its tail |
+//! | log entry | codec u8, schema u16, head, then for each command: the length of its tail, its tail, the command |
+//! | log entry below schema 7 | codec u8, schema u16, head, commands, then for each command that has a tail: its index u64, its tail |
 //! | stored value | codec u8, schema u16, hash u128 of (tag, key, codec, schema, payload), payload |
 //! | record | its fields of the first release, then its tail |
 //! | key | tag u8, then the record's key, big-endian |
 //!
 //! A tail holds the fields that a struct gained since the first release (`extension`). The schema is the feature level
 //! that a binary must know to read the bytes. Among stored values, only the image's head has a schema above the first.
-
-use std::borrow::Cow;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,12 +18,16 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 use crate::command::{Cmd, Command, Entry};
 use crate::encoding::extension::{self, Tail};
 pub use crate::encoding::{CODEC, CodecError, MAX_RECORD_BYTES};
-use crate::encoding::{LEVEL, put, take};
+use crate::encoding::{LEVEL, put, put_bytes, take, take_bytes};
 use crate::id::*;
 use crate::record::{Account, NameKey, Period};
 
 /// The schema that the first release can read.
 pub const SCHEMA: u16 = 1;
+
+/// The schema from which on a tail precedes its command. One that follows all commands is found only by decoding them,
+/// so its command is decoded twice, and from this level on nearly every submission has a tail.
+const TAILS_FIRST: u16 = 7;
 
 /// Largest encoded entry, in bytes. The proposer packs at most 2 MiB; plans and registrations have lower bounds of
 /// their own.
@@ -144,15 +147,22 @@ impl EncodedCmd {
 pub fn encode_entry_of(head: &EntryHead, cmds: &[EncodedCmd]) -> Vec<u8> {
     const MAX_HEAD_BYTES: usize = 64;
     let mut out = Vec::with_capacity(MAX_HEAD_BYTES + cmds.iter().map(EncodedCmd::len).sum::<usize>());
-    put_head(cmds.iter().map(|cmd| cmd.needs().1).max().unwrap_or(SCHEMA), &mut out);
+    let schema = cmds.iter().map(|cmd| cmd.needs().1).max().unwrap_or(SCHEMA);
+    put_head(schema, &mut out);
     // bincode writes a struct as its fields in a row, and a list as its length (u64) and its items.
     put(head, &mut out);
     put(&(cmds.len() as u64), &mut out);
     for cmd in cmds {
+        if schema >= TAILS_FIRST {
+            put_bytes(&cmd.tail.bytes, &mut out);
+        }
         out.extend_from_slice(&cmd.released);
     }
-    for (index, cmd) in (0u64..).zip(cmds).filter(|(_, cmd)| !cmd.tail.bytes.is_empty()) {
-        put(&(index, &cmd.tail.bytes), &mut out);
+    if schema < TAILS_FIRST {
+        for (index, cmd) in (0u64..).zip(cmds).filter(|(_, cmd)| !cmd.tail.bytes.is_empty()) {
+            put(&index, &mut out);
+            put_bytes(&cmd.tail.bytes, &mut out);
+        }
     }
     out
 }
@@ -202,20 +212,29 @@ pub fn read_entry(bytes: &[u8]) -> Result<DecodedEntry, CodecError> {
     }
     // Size the allocation for submissions, the most common command, each of which exceeds 128 bytes.
     let likely = (count as usize).min(rest.len() / 128);
-    let (mut cmds, mut bodies) = (Vec::with_capacity(likely), Vec::with_capacity(likely));
-    for _ in 0..count {
-        let (request, (actor, _)) = (next_request(&mut rest)?, next(&mut rest)?);
-        let (body, released) = next(&mut rest)?;
-        cmds.push(Cmd { request, actor, body });
-        bodies.push(Cow::Borrowed(released));
-    }
+    let mut cmds = Vec::with_capacity(likely);
+    let mut bodies = Vec::with_capacity(likely);
     let mut needs = SCHEMA;
+    for _ in 0..count {
+        let tail = if schema >= TAILS_FIRST { take_bytes(&mut rest)? } else { &[] };
+        let request = next_request(&mut rest)?;
+        let (actor, _) = next(&mut rest)?;
+        let ((body, released), level) = extension::read(tail, || next(&mut rest))?;
+        needs = needs.max(level);
+        cmds.push(Cmd { request, actor, body });
+        bodies.push((released, tail));
+    }
+    if schema >= TAILS_FIRST && !rest.is_empty() {
+        return Err(CodecError::Trailing(rest.len()));
+    }
     for (index, tail) in tails(rest)? {
         let found = usize::try_from(index).ok().and_then(|at| cmds.get_mut(at).zip(bodies.get_mut(at)));
-        let (cmd, body) = found.ok_or_else(|| CodecError::Payload("a tail belongs to no command".to_owned()))?;
-        let ((whole, _), level) = extension::read(&tail, || take(body))?;
-        (cmd.body, needs) = (whole, needs.max(level));
-        *body = Cow::Owned([body, &tail[..]].concat());
+        let (cmd, (released, own_tail)) =
+            found.ok_or_else(|| CodecError::Payload("a tail belongs to no command".to_owned()))?;
+        let ((whole, _), level) = extension::read(tail, || take(released))?;
+        needs = needs.max(level);
+        cmd.body = whole;
+        *own_tail = tail;
     }
     // A command's level can depend on the values in its tail.
     let needs = cmds.iter().map(|cmd| cmd.body.level()).fold(needs, u16::max);
@@ -223,7 +242,11 @@ pub fn read_entry(bytes: &[u8]) -> Result<DecodedEntry, CodecError> {
     if needs != schema {
         return Err(CodecError::Payload(format!("its commands need schema {needs}, it names {schema}")));
     }
-    let digests = cmds.iter().zip(&bodies).map(|(cmd, body)| cmd.request.map(|_| xxh3_128(body))).collect();
+    let digests = cmds
+        .iter()
+        .zip(bodies)
+        .map(|(cmd, (released, tail))| cmd.request.map(|_| hash_parts([released, tail])))
+        .collect();
     let EntryHead { level, clock_ms, wall_ms, salt } = head;
     Ok(DecodedEntry { entry: Entry { level, clock_ms, wall_ms, salt, cmds }, digests })
 }
@@ -245,12 +268,12 @@ fn next_request(rest: &mut &[u8]) -> Result<Option<RequestId>, CodecError> {
 }
 
 /// The tails behind an entry's commands, each with the index of its command.
-fn tails(mut bytes: &[u8]) -> Result<Vec<(u64, Vec<u8>)>, CodecError> {
-    let mut tails: Vec<(u64, Vec<u8>)> = Vec::new();
-    while !bytes.is_empty() {
-        let trailing = CodecError::Trailing(bytes.len());
-        match next::<(u64, Vec<u8>)>(&mut bytes) {
-            Ok(((index, tail), _)) if !tail.is_empty() && tails.last().is_none_or(|(last, _)| *last < index) => {
+fn tails(mut rest: &[u8]) -> Result<Vec<(u64, &[u8])>, CodecError> {
+    let mut tails: Vec<(u64, &[u8])> = Vec::new();
+    while !rest.is_empty() {
+        let trailing = CodecError::Trailing(rest.len());
+        match next::<u64>(&mut rest).and_then(|(index, _)| Ok((index, take_bytes(&mut rest)?))) {
+            Ok((index, tail)) if !tail.is_empty() && tails.last().is_none_or(|(last, _)| *last < index) => {
                 tails.push((index, tail));
             }
             _ => return Err(trailing),
@@ -581,19 +604,39 @@ mod tests {
     /// Replicas of earlier releases encode the body again, and all must store the same digest.
     #[test]
     fn command_digests_from_log_bytes_match_those_from_reencoding() {
-        let cmds = golden_entries().flat_map(|(_, bytes)| decode_entry(&bytes).expect("it decodes").cmds);
-        let with_and_without =
-            |cmd: Cmd| [Some(RequestId([7; 16])), None].map(|request| Cmd { request, ..cmd.clone() });
-        let entry = Entry { cmds: cmds.flat_map(with_and_without).collect(), ..entry() };
-        let with_tail = entry.cmds.iter().filter(|cmd| !EncodedCmd::new(cmd).tail.bytes.is_empty()).count();
-        assert!(with_tail > 10 && entry.cmds.len() - with_tail > 100, "{with_tail} of {}", entry.cmds.len());
-        let read = read_entry(&encode_entry(&entry)).expect("it decodes");
-        assert_eq!(read.entry, entry);
-        assert_eq!(read.digests, DecodedEntry::from(entry).digests);
+        for schema in [TAILS_FIRST - 1, LEVEL] {
+            let cmds = golden_entries().flat_map(|(_, bytes)| decode_entry(&bytes).expect("it decodes").cmds);
+            let cmds = cmds.filter(|cmd| EncodedCmd::new(cmd).needs().1 <= schema);
+            let with_and_without =
+                |cmd: Cmd| [Some(RequestId([7; 16])), None].map(|request| Cmd { request, ..cmd.clone() });
+            let entry = Entry { cmds: cmds.flat_map(with_and_without).collect(), ..entry() };
+            let with_tail = entry.cmds.iter().filter(|cmd| !EncodedCmd::new(cmd).tail.bytes.is_empty()).count();
+            assert!(with_tail > 10 && entry.cmds.len() - with_tail > 100, "{with_tail} of {}", entry.cmds.len());
+            let bytes = encode_entry(&entry);
+            assert_eq!(bytes[1..ENTRY_HEAD], schema.to_le_bytes());
+            let read = read_entry(&bytes).expect("it decodes");
+            assert_eq!(read.entry, entry);
+            assert_eq!(read.digests, DecodedEntry::from(entry).digests);
+        }
     }
 
     #[test]
-    fn extension_fields_round_trip_and_their_truncation_is_detected() {
+    fn bytes_cut_off_or_appended_are_detected_in_both_layouts() {
+        for (name, bytes) in golden_entries() {
+            // In the older layout, only the log's checksum notices a cut that leaves the schema true.
+            if bytes[1] >= TAILS_FIRST as u8 || name == "submit_job.nice" {
+                for len in 0..bytes.len() {
+                    assert!(decode_entry(&bytes[..len]).is_err(), "{len} bytes of {name}");
+                }
+            }
+            for appendix in [&[0][..], &[9, 1, 1], &[0, 4, 1, 0, 1, 0]] {
+                assert!(decode_entry(&[&bytes[..], appendix].concat()).is_err(), "{appendix:?} behind {name}");
+            }
+        }
+    }
+
+    #[test]
+    fn extension_fields_round_trip() {
         let (_, bytes) = golden_entries().find(|(name, _)| *name == "submit_job.nice").expect("a sample");
         let entry = decode_entry(&bytes).expect("it decodes");
         let nice = |cmd: &Cmd| match &cmd.body {
@@ -604,12 +647,6 @@ mod tests {
         assert!(nices.chunks(2).all(|pair| pair == [0, -300]), "{nices:?}");
         assert_eq!(EncodedCmd::new(&entry.cmds[0]).needs().1, 1);
         assert_eq!(EncodedCmd::new(&entry.cmds[1]).needs(), ("nice", 2));
-        for len in 0..bytes.len() {
-            assert!(decode_entry(&bytes[..len]).is_err(), "{len} bytes");
-        }
-        for appendix in [&[0][..], &[9, 1, 1], &[0, 4, 1, 0, 1, 0]] {
-            assert!(decode_entry(&[&bytes[..], appendix].concat()).is_err(), "{appendix:?}");
-        }
     }
 
     #[test]
@@ -634,8 +671,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
-            let framed = [&[CODEC, SCHEMA as u8, 0], &bytes[..]].concat();
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>, schema in SCHEMA..=LEVEL) {
+            let framed = [&[CODEC, schema as u8, 0], &bytes[..]].concat();
             if let Ok(entry) = decode_entry(&framed) {
                 prop_assert!(entry.cmds.len() <= bytes.len());
             }
