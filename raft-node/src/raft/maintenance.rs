@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::metrics::RaftServerMetrics;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
@@ -401,7 +402,7 @@ pub async fn note_membership(
 /// Notes the group's members whenever they change.
 pub async fn note_members(raft: Raft, home: Arc<DataDir>) {
     let mut noted = members_file::load_members(&home);
-    let mut metrics = raft.metrics();
+    let mut metrics = raft.server_metrics();
     loop {
         let changed = metrics.wait_until(|metrics| {
             let members = || metrics.committed_membership_config.membership().nodes();
@@ -417,7 +418,7 @@ pub async fn note_members(raft: Raft, home: Arc<DataDir>) {
     }
 }
 
-fn members_of(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, Peer> {
+fn members_of(metrics: &RaftServerMetrics<TypeConfig>) -> BTreeMap<u64, Peer> {
     metrics.committed_membership_config.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect()
 }
 
@@ -441,6 +442,8 @@ pub async fn stop_with_log(log: LogReader, shared: Arc<Shared>) {
 
 /// Reports when openraft ends by itself, after an error of the log or of the state machine.
 pub async fn report_death(raft: Raft, shared: Arc<Shared>) {
+    // Only the full metrics give the reason, but they would wake this task several times for each entry.
+    let _ = raft.server_metrics().wait_until(|server| server.state == ServerState::Shutdown).await;
     let mut metrics = raft.metrics();
     let dead =
         metrics.wait_until(|metrics| metrics.running_state.is_err()).await.map(|metrics| metrics.running_state.clone());
