@@ -355,7 +355,9 @@ count_instructions() {
   fi
 }
 
+# `cargo install --git` takes any crate in the target directory for current, even one of an earlier commit.
 try_cargo_install() {
+  cargo build --release --package cli --locked
   CARGO_TARGET_DIR=$TARGET packaging/try --cargo-install
 }
 
