@@ -190,6 +190,7 @@ impl World {
             Command::Preempt(preempt) => self.note_preemption(state, preempt, false),
             Command::ReclaimIdle(preempt) => self.note_preemption(state, preempt, true),
             Command::SetTenant(_)
+            | Command::ApplySite(_)
             | Command::SetPartition { .. }
             | Command::UpdateJob(_)
             | Command::RemoveNode { .. } => self.audit.changed_us = self.now,
